@@ -129,12 +129,17 @@ class LocalMesh:
         -------
         distributed.Client
             A client with an ordinary user's permissions. Its ``cluster`` is this object. `close` closes it.
+
+        Examples
+        --------
+        >>> cluster.get_client().submit(pow, 2, 10).result()  # doctest: +SKIP
+        1024
         """
         self._check_open()
         if self._connection is None or self._connection.closed:
             self._connection = computemesh.connect(home=self.home, timeout=CONNECT_TIMEOUT)
             self._connection.client.cluster = self
-        return self._connection.client  # type: ignore[no-any-return]
+        return self._connection.client
 
     def scale(self, n: int) -> None:
         """Start or stop nodes, and wait until the change is complete.
@@ -151,6 +156,10 @@ class LocalMesh:
             If a node is not drained within ten minutes. That node keeps running, but accepts no new tasks.
         computemesh.testing.ProcessExitedError
             If an agent fails to start. No node is added.
+
+        Examples
+        --------
+        >>> cluster.scale(4)  # doctest: +SKIP
         """
         self._check_open()
         _check_count("n", n, minimum=0)
@@ -183,6 +192,10 @@ class LocalMesh:
         ------
         ConfigurationError
             If no running node has this name.
+
+        Examples
+        --------
+        >>> cluster.kill_node("node-1")  # doctest: +SKIP
         """
         if name not in self.nodes:
             raise ConfigurationError(f"No running node is named {name!r}. Choose one of {self.nodes}.")
@@ -190,7 +203,12 @@ class LocalMesh:
         self._harness.kill(name)
 
     def close(self) -> NoOpAwaitable:
-        """Stop all processes and remove their files. A second call does nothing."""
+        """Stop all processes and remove their files. A second call does nothing.
+
+        Examples
+        --------
+        >>> cluster.close()  # doctest: +SKIP
+        """
         # A forked child inherits the exit handler, but does not own the mesh.
         if os.getpid() == self._pid:
             self.status = Status.closed

@@ -1,1 +1,1 @@
-"""The notebook's side of ComputeMesh: the SDK, ``%%mesh``, the kernelspec and papermill's engine."""
+"""The client side of ComputeMesh: the Python API, the ``%%mesh`` magic, the kernelspec and integrations."""

@@ -1,8 +1,9 @@
-"""This room's commands: ``mesh kernelspec``."""
+"""The ``mesh kernelspec`` and ``mesh batch`` commands."""
 
 from __future__ import annotations
 
 import json
+import os
 import shutil
 import sys
 from pathlib import Path
@@ -12,27 +13,36 @@ import click
 from computemesh.exceptions import ConfigurationError
 from computemesh.utils.cli_options import home_option
 
+KERNEL_NAME = "computemesh"
+LOGOS = ("logo-32x32.png", "logo-64x64.png", "logo-svg.svg")
+
 
 @click.group()
 def commands() -> None:
-    """Commands of the notebook's side."""
+    """Notebook commands."""
 
 
 @commands.group()
 def kernelspec() -> None:
-    """The Jupyter kernel "Python (ComputeMesh)"."""
+    """Manage the "Python (ComputeMesh)" Jupyter kernel."""
 
 
 @kernelspec.command()
-@click.option("--user", "where", flag_value="user", help="For this user, whatever environment Jupyter runs in.")
+@click.option("--user", "scope", flag_value="user", help="Install for the current user, in all environments.")
 @click.option(
-    "--sys-prefix", "where", flag_value="sys-prefix", default="sys-prefix", help="For this environment (default)."
+    "--sys-prefix",
+    "scope",
+    flag_value="sys-prefix",
+    default="sys-prefix",
+    help="Install in this environment (default).",
 )
-def install(where: str) -> None:
-    """Make "Python (ComputeMesh)" appear among Jupyter's kernels, running this Python."""
+def install(scope: str) -> None:
+    """Register this Python interpreter as a Jupyter kernel.
 
-    folder = install_kernelspec(user=where == "user")
-    click.echo(f'Installed "Python (ComputeMesh)" in {folder}')
+    Use --user if Jupyter runs in a different environment than ComputeMesh.
+    """
+    directory = install_kernelspec(user=scope == "user")
+    click.echo(f'Installed "Python (ComputeMesh)" in {directory}')
 
 
 @commands.command()
@@ -41,30 +51,24 @@ def install(where: str) -> None:
     nargs=-1,
     required=True,
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    metavar="NOTEBOOK…",
+    metavar="NOTEBOOK...",
 )
+@click.option("--out", required=True, type=click.Path(file_okay=False, path_type=Path), help="Output directory.")
 @click.option(
-    "--out", required=True, type=click.Path(file_okay=False, path_type=Path), help="Folder of the executed notebooks."
-)
-@click.option(
-    "-p", "--parameter", "given", nargs=2, multiple=True, metavar="NAME VALUE", help="A parameter of them all."
+    "-p", "--parameter", "parameters", nargs=2, multiple=True, metavar="NAME VALUE", help="Set a notebook parameter."
 )
 @click.option(
     "--parameters",
-    "file",
+    "parameters_file",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    help="YAML file of parameters.",
+    help="Read notebook parameters from a YAML file.",
 )
-@click.option(
-    "--max-parallel", type=click.IntRange(min=1), help="Most notebooks at a time.  [default: as the mesh has room]"
-)
-@click.option(
-    "--retries", type=click.IntRange(min=0), default=0, help="Run a notebook that failed again, so many times."
-)
+@click.option("--max-parallel", type=click.IntRange(min=1), help="Maximum number of notebooks that run concurrently.")
+@click.option("--retries", type=click.IntRange(min=0), default=0, help="Retries per failed notebook.")
 @click.option(
     "--checkpoint",
     is_flag=True,
-    help="Keep each kernel's state after its cells: a notebook whose node dies goes on where it was.",
+    help="Save the kernel's state between cells, so that a notebook can resume after a failure.",
 )
 @click.option(
     "--file",
@@ -72,17 +76,17 @@ def install(where: str) -> None:
     multiple=True,
     type=click.Path(exists=True),
     metavar="PATH",
-    help="A file or folder that goes along and lies there as it lies here. Your own modules go along by themselves.",
+    help="Upload a file or directory under the same relative path. Local modules are uploaded automatically.",
 )
-@click.option("--resume", is_flag=True, help="Leave out what an earlier batch in the same folder has done.")
-@click.option("--timeout", type=click.IntRange(min=1), metavar="SECONDS", help="Longest that a cell may take.")
-@click.option("--kernel", metavar="NAME", help="Kernel to run them with.  [default: each notebook's own]")
-@home_option("Which mesh, when there are several.")
+@click.option("--resume", is_flag=True, help="Skip notebooks that an earlier batch completed in the output directory.")
+@click.option("--timeout", type=click.IntRange(min=1), metavar="SECONDS", help="Time limit per cell.")
+@click.option("--kernel", metavar="NAME", help="Jupyter kernel to use.  [default: from the notebook's metadata]")
+@home_option("Directory with the credentials of the mesh to use.")
 def batch(
     notebooks: tuple[Path, ...],
     out: Path,
-    given: tuple[tuple[str, str], ...],
-    file: Path | None,
+    parameters: tuple[tuple[str, str], ...],
+    parameters_file: Path | None,
     max_parallel: int | None,
     retries: int,
     checkpoint: bool,
@@ -92,24 +96,22 @@ def batch(
     kernel: str | None,
     home: Path | None,
 ) -> None:
-    """Run many notebooks on the mesh.
+    """Run notebooks on the mesh in parallel.
 
-    Each is executed as papermill does, on a node of its own choosing, and saved after every cell. The folder gets a
-    summary, index.html and summary.json. Exits with 0 when all are done, 1 when some failed, 130 when interrupted.
+    Each notebook is executed with papermill and saved after every cell. A summary is written to index.html and
+    summary.json in the output directory. The exit code is 0 on success, 1 if a notebook failed, and 130 if interrupted.
 
     \b
     mesh batch *.ipynb --out done -p year 2026
-    mesh batch *.ipynb --out done -p year 2026 --checkpoint --resume   # go on after a crash or Ctrl-C
+    mesh batch *.ipynb --out done -p year 2026 --checkpoint --resume
     """
-    import os
-
     from computemesh.kernel.notebook.batch import DEFAULT_CONCURRENCY, BatchOptions, parse_parameters, run_batch
     from computemesh.security.credentials import HOME_VARIABLE, home_directory
 
     if home is not None:
         os.environ[HOME_VARIABLE] = str(home_directory(home))
-    wishes = BatchOptions(
-        parameters=parse_parameters(given, file),
+    options = BatchOptions(
+        parameters=parse_parameters(parameters, parameters_file),
         kernel=kernel,
         timeout=timeout,
         concurrency=max_parallel or DEFAULT_CONCURRENCY,
@@ -117,20 +119,11 @@ def batch(
         checkpoint=checkpoint,
         files=files or None,
     )
-    raise SystemExit(run_batch(notebooks, out, wishes, resume))
-
-
-# Installs the kernelspec with this interpreter's path, for a Jupyter that runs in another environment.  Installing
-# the package puts the same kernelspec (``kernelspec/kernel.json``) into its own environment.
-
-
-NAME = "computemesh"
-LOGOS = ("logo-32x32.png", "logo-64x64.png", "logo-svg.svg")
-"""What Jupyter's launcher shows; beside ``kernel.json`` in ``kernelspec/``."""
+    raise SystemExit(run_batch(notebooks, out, options, resume))
 
 
 def build_kernelspec(executable: str) -> dict[str, object]:
-    """Return the kernelspec that starts `executable`."""
+    """Return the contents of ``kernel.json`` for a Python interpreter."""
     return {
         "argv": [executable, "-m", "ipykernel_launcher", "-f", "{connection_file}", "--ext=computemesh"],
         "display_name": "Python (ComputeMesh)",
@@ -141,28 +134,24 @@ def build_kernelspec(executable: str) -> dict[str, object]:
 
 
 def install_kernelspec(*, user: bool, executable: str = sys.executable) -> Path:
-    """Write the kernelspec where Jupyter looks and return the folder.
-
-    Raises:
-        ConfigurationError: the folder cannot be written; says which and what else to try.
-    """
-    folder = _kernels_folder(user) / NAME
+    """Install the kernelspec and return its directory. Raise `ConfigurationError` if that is not writable."""
+    directory = _get_kernels_directory(user) / KERNEL_NAME
     try:
-        folder.mkdir(parents=True, exist_ok=True)
-        (folder / "kernel.json").write_text(json.dumps(build_kernelspec(executable), indent=2) + "\n", "utf-8")
+        directory.mkdir(parents=True, exist_ok=True)
+        (directory / "kernel.json").write_text(json.dumps(build_kernelspec(executable), indent=2) + "\n", "utf-8")
         for logo in LOGOS:
-            shutil.copyfile(Path(__file__).with_name("kernelspec") / logo, folder / logo)
+            shutil.copyfile(Path(__file__).with_name("kernelspec") / logo, directory / logo)
     except OSError as error:
-        other = "--sys-prefix" if user else "--user"
-        raise ConfigurationError(f"{folder} cannot be written ({error.strerror}): try {other}") from None
-    return folder
+        alternative = "--sys-prefix" if user else "--user"
+        raise ConfigurationError(f"Cannot write to {directory} ({error.strerror}). Try {alternative}.") from None
+    return directory
 
 
-def _kernels_folder(user: bool) -> Path:
+def _get_kernels_directory(user: bool) -> Path:
     if not user:
         return Path(sys.prefix) / "share" / "jupyter" / "kernels"
     try:
         from jupyter_core.paths import jupyter_data_dir
     except ImportError:
-        raise ConfigurationError("--user needs Jupyter in this environment: pip install ipykernel") from None
+        raise ConfigurationError("--user requires Jupyter in this environment. Run `pip install ipykernel`.") from None
     return Path(jupyter_data_dir()) / "kernels"

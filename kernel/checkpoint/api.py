@@ -1,6 +1,6 @@
-"""What a task can do not to begin anew when its node leaves: ``mesh.resume``, ``restore``, ``checkpoint``.
+"""Public functions with which a task saves its state and resumes after its node leaves or fails.
 
-Outside tasks of the mesh, and on foreign Dask workers, nothing is kept: a loop is a loop, `restore` gives its default.
+Outside a task, and on external Dask workers, they save nothing.
 """
 
 from __future__ import annotations
@@ -12,125 +12,181 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from functools import lru_cache
 from types import CodeType
-from typing import Any, TypeVar
+from typing import Any, TypeVar, overload
 
-from computemesh.exceptions import InvalidRequirementError
 from computemesh.kernel.checkpoint.loop_tracker import LoopTracker
+from computemesh.models.requirements import invalid_value_error
 from computemesh.runtime import checkpoints
 from computemesh.utils.time import parse_duration
 
-Item = TypeVar("Item")
+T = TypeVar("T")
 
-_outside = threading.local()
-"""The track of a thread that runs no task."""
+_thread_state = threading.local()
+"""Holds the tracker of a thread that has no checkpoint backend."""
 
 
-def resume(items: Iterable[Item], *, every: str | None = None) -> Iterator[Item]:
-    """Go over `items` in a loop that goes on where it was when its node leaves or dies.
+def resume(items: Iterable[T], *, every: str | None = None) -> Iterator[T]:
+    """Make a ``for`` loop in a task resumable after its node leaves or fails.
 
-    ::
+    The function's local variables are saved periodically between iterations. A new attempt runs the code before the
+    loop again, restores the variables and skips the items completed before the checkpoint. Outside a task, this is an
+    ordinary loop.
 
-        total = 0
-        for seed in mesh.resume(range(1000)):
-            total += simulate(seed)
+    Parameters
+    ----------
+    items : iterable
+        The items. Their order must be the same in every attempt.
+    every : str, optional
+        Interval between checkpoints, with a unit, such as ``"30 s"``. By default it grows from 1 to 10 seconds, or
+        further to keep the overhead below 3%.
 
-    Now and then, between two items, the function's variables are saved: `total` above, and all others. An item is done
-    once the loop has asked for the next one; the one that was running runs again. The code before the loop runs again
-    too, then the variables are put back. The items must come in the same order each time.
+    Yields
+    ------
+    object
+        The remaining items.
 
-    Args:
-        items: anything to go over.
-        every: save as often as that, such as ``"30 s"`` or ``"5 min"``. By default as often as costs less than 3 % of
-            the time: after a second, then at least every ten seconds.
+    Raises
+    ------
+    TypeError
+        If the call is not the iterable of a ``for`` statement.
+    InvalidRequirementError
+        If `every` is not a positive duration with a unit.
 
-    Raises:
-        TypeError: it does not stand directly in a ``for`` statement, where it can find the function's variables.
-        InvalidRequirementError: `every` is no time.
+    Examples
+    --------
+    >>> @mesh.task(checkpoint=True)
+    ... def sum_squares(n):
+    ...     total = 0
+    ...     for i in mesh.resume(range(n)):
+    ...         total += i * i
+    ...     return total
+    >>> sum_squares(4)
+    14
     """
     frame = sys._getframe(1)
-    if not _in_for(frame.f_code, frame.f_lasti):
+    if not _is_for_iterable(frame.f_code, frame.f_lasti):
         raise TypeError(
-            "mesh.resume(…) stands directly in a for statement: `for x in mesh.resume(items):`. Wrap what is inside, "
-            "as in mesh.resume(enumerate(items)) or mesh.resume(tqdm(items)). Write a comprehension as a loop: what it "
-            "has built so far could not be saved"
+            "mesh.resume() must be used directly in a for statement, as in `for x in mesh.resume(items):`. Put other "
+            "wrappers inside it, as in mesh.resume(enumerate(items)). Rewrite a comprehension as a loop, because its "
+            "partial result cannot be saved."
         )
-    return _track().over(items, _seconds(every), frame)
+    return _get_tracker().iterate(items, _parse_interval(every), frame)
 
 
-def restore(default: Any = None) -> Any:
-    """Return what this task last gave to `checkpoint` before its node left or died; else `default`.
+@overload
+def restore(default: None = None) -> Any: ...
+@overload
+def restore(default: T) -> T: ...
+def restore(default: object = None) -> object:
+    """Load the state that an earlier attempt of this task saved with `checkpoint`.
 
-    ::
+    Parameters
+    ----------
+    default : object, optional
+        The initial state.
 
-        state = mesh.restore({"step": 0, "weights": start})
-        while state["step"] < 10_000:
-            improve(state)
-            mesh.checkpoint(state)
+    Returns
+    -------
+    object
+        The saved state, or `default` if there is no readable checkpoint.
+
+    Examples
+    --------
+    >>> mesh.restore({"step": 0})
+    {'step': 0}
     """
-    return _track().restored(default)
+    return _get_tracker().restore(default)
 
 
-def checkpoint(state: Any) -> bool:
-    """Save `state`, when it is time to; call it whenever the task could go on from there.
+def checkpoint(state: object) -> bool:
+    """Save a task's state if a checkpoint is due.
 
-    Most calls do nothing and cost next to nothing: it saves after a second, then at least every ten seconds, but less
-    often where saving would take more than 3 % of the time. What cannot be pickled is not saved, with a warning.
+    Call this wherever the task could resume. Most calls return immediately: the interval between checkpoints grows
+    from 1 to 10 seconds, or further to keep the overhead below 3%.
 
-    Returns:
-        Whether it was saved now.
+    Parameters
+    ----------
+    state : object
+        The value for `restore` to return. If it cannot be pickled, the task continues with a `RuntimeWarning`.
 
-    Raises:
-        TypeError: it is called within a loop over `resume`, which saves its variables itself.
+    Returns
+    -------
+    bool
+        Whether the state was saved. Always False outside a task.
+
+    Raises
+    ------
+    TypeError
+        If called inside a `resume` loop.
+
+    Examples
+    --------
+    >>> @mesh.task(checkpoint=True)
+    ... def count(n):
+    ...     step = mesh.restore(0)
+    ...     while step < n:
+    ...         step += 1
+    ...         mesh.checkpoint(step)
+    ...     return step
+    >>> count(3)
+    3
     """
-    return _track().checkpoint(state)
+    return _get_tracker().checkpoint(state)
 
 
 def progress(done: float, total: float = 0) -> None:
-    """Tell how far this task is, such as ``mesh.progress(i, len(files))``; call it as often as you like.
+    """Report a task's progress, which is displayed with its job and by ``mesh why``.
 
-    It shows where the task's job shows, and in ``mesh why``. A loop over `resume` tells it by itself.
+    Reports are limited to two per second, so frequent calls are cheap. A `resume` loop reports automatically.
+
+    Parameters
+    ----------
+    done : float
+        Completed work, in any unit.
+    total : float, optional
+        Total work in the same unit, or 0 if unknown.
+
+    Examples
+    --------
+    >>> for i in range(100):
+    ...     mesh.progress(i + 1, 100)
     """
-    _track().progress(done, total)
+    _get_tracker().progress(done, total)
 
 
 def start_run(run: int) -> None:
-    """Forget the loops of the run before this one in the same task; what it had saved is not this one's."""
-    keeper = checkpoints.current()
-    if keeper is None:
-        _outside.tracker = None
-    elif keeper.tracker is not None or run:
-        keeper.tracker = LoopTracker(keeper, run, keeper.tracker)
+    """Reset the tracker before each cell run within a task, so that one run cannot restore another's checkpoint."""
+    backend = checkpoints.current()
+    if backend is None:
+        _thread_state.tracker = None
+    elif backend.tracker is not None or run:
+        backend.tracker = LoopTracker(backend, run, backend.tracker)
 
 
-def _track() -> LoopTracker:
-    keeper = checkpoints.current()
-    home: Any = _outside if keeper is None else keeper
-    if getattr(home, "tracker", None) is None:
-        home.tracker = LoopTracker(keeper)
-    found: LoopTracker = home.tracker
-    return found
+def _get_tracker() -> LoopTracker:
+    backend = checkpoints.current()
+    owner: Any = _thread_state if backend is None else backend
+    if getattr(owner, "tracker", None) is None:
+        owner.tracker = LoopTracker(backend)
+    tracker: LoopTracker = owner.tracker
+    return tracker
 
 
-def _seconds(every: str | None) -> float | None:
+def _parse_interval(every: str | None) -> float | None:
     if every is None:
         return None
-    # A bare number could as well be meant to count items.
+    # A number without a unit is ambiguous: it could be an item count.
     seconds = 0.0
     if isinstance(every, str) and not every.strip().isdecimal():
         with suppress(ValueError):
             seconds = parse_duration(every)
     if not 0 < seconds < float("inf"):
-        raise InvalidRequirementError(
-            f"every={every!r} is not usable: give a time with its unit, such as '30 s' or '5 min'"
-        )
+        raise invalid_value_error("every", every, "a duration with a unit, such as '30 s' or '5 min'")
     return seconds
 
 
 @lru_cache(maxsize=256)
-def _in_for(code: CodeType, call: int) -> bool:
-    """Return whether the result of the call at offset `call` is what a ``for`` statement goes over."""
-    after = (each.opname for each in dis.get_instructions(code) if each.offset > call)
-    return [name for _, name in zip(range(3), after, strict=False) if name != "EXTENDED_ARG"][:2] == [
-        "GET_ITER",
-        "FOR_ITER",
-    ]
+def _is_for_iterable(code: CodeType, offset: int) -> bool:
+    """Return whether a ``for`` statement iterates over the result of the call at a bytecode offset."""
+    following = [op.opname for op in dis.get_instructions(code) if op.offset > offset and op.opname != "EXTENDED_ARG"]
+    return following[:2] == ["GET_ITER", "FOR_ITER"]

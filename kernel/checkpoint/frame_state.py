@@ -1,10 +1,10 @@
-"""The variables of a function in the middle of a loop: saved there, and put back into a new run of the function.
+"""Saving and restoring the local variables of a function inside a loop.
 
-What a function had when its loop began it has again when it is run anew, up to the loop. Those objects are filled with
-what was in them, not replaced: whoever else holds them (the caller's `self`, another variable's view of an array)
-sees it too. What came to be later is made anew. Functions, classes, modules, locks and connections are as the new run
-has made them; so are closed files. What the loop's own body has bound and cannot be pickled is left out: as good as
-always the body binds it anew for each item.
+A new attempt runs the code before the loop again, which recreates the objects that existed at loop entry. Mutable ones
+are restored in place, so that other references, such as the caller's or an array view, see the restored contents.
+Functions, classes, modules, locks, connections and closed files are left as recreated. All other values are unpickled.
+
+Unpicklable variables first assigned in the loop body are skipped, on the assumption that each iteration assigns them.
 """
 
 from __future__ import annotations
@@ -26,95 +26,88 @@ from computemesh.kernel.remote.context import in_own_process
 from computemesh.kernel.serialization.process_bound import is_connection, is_lock
 from computemesh.runtime.checkpoints import Buffer
 
-_IN_BAND = 64_000
-"""Smaller buffers stay in the pickle."""
+_MIN_OUT_OF_BAND_SIZE = 64_000
+"""Buffers with fewer bytes are copied into the pickle stream."""
 _CONTAINERS: tuple[type, ...] = (list, dict, set, bytearray, deque)
-_HASHED_AS_ITSELF = (None, object.__hash__)
+_IDENTITY_HASHES = (None, object.__hash__)
 
 
-class CannotSave(Exception):
-    """Variables that cannot be pickled; the message names them."""
+class CheckpointSaveError(Exception):
+    """Variables cannot be pickled."""
 
 
 class CheckpointMismatchError(Exception):
-    """The new run has come to this loop with other variables than the one that was saved."""
+    """A new attempt reached a loop with variables or items that do not match the checkpoint."""
 
 
-class Variables:
-    """The variables of the function in `frame`, whose loop begins now."""
+class FrameState:
+    """Saves and restores the local variables of a frame. Create it at loop entry."""
 
     def __init__(self, frame: FrameType) -> None:
-        before = _variables(frame)
-        self._before = frozenset(before)
-        self._begun = {name: value for name, value in before.items() if _keeps_itself(value)}
-        self._left: set[str] = set()
-        """What the loop's body has bound and cannot be pickled."""
+        initial = _read_locals(frame)
+        self._initial_names = frozenset(initial)
+        self._initial_objects = {
+            name: value for name, value in initial.items() if _is_recreated(value) or _can_restore_in_place(value)
+        }
+        self._skipped: set[str] = set()
+        """Unpicklable variables of the loop body."""
 
-    def saved(self, frame: FrameType) -> list[Buffer]:
-        """Return the variables as they are now, as parts; large buffers are not copied.
-
-        Raises:
-            CannotSave: some cannot be pickled.
-        """
-        now = {name: value for name, value in _variables(frame).items() if name not in self._left and not _bound(value)}
-        for name in list(self._begun):
-            # Nobody but us, and the question's own argument, holds it any more.
-            if sys.getrefcount(self._begun[name]) <= 2:
-                del self._begun[name]
+    def save(self, frame: FrameType) -> list[Buffer]:
+        """Serialize the variables without copying large buffers, or raise `CheckpointSaveError`."""
+        variables = {
+            name: value
+            for name, value in _read_locals(frame).items()
+            if name not in self._skipped and not _is_recreated(value)
+        }
+        for name in list(self._initial_objects):
+            # Drop objects that only this dict and the argument of getrefcount refer to.
+            if sys.getrefcount(self._initial_objects[name]) <= 2:
+                del self._initial_objects[name]
         names: dict[int, str] = {}
-        for name, value in self._begun.items():
+        for name, value in self._initial_objects.items():
             names.setdefault(id(value), name)
         contents: dict[str, Any] = {}
         try:
             for name in names.values():
-                if _filled(self._begun[name]):
-                    contents[name] = _content(self._begun[name])
-            return _pickled((contents, now, _random_state()), names)
-        except Exception as error:  # pickling runs the user's own code
-            culprits = _culprits({**now, **contents}, names)
-            if not culprits or culprits.keys() & self._before:
-                why = next((each for name, each in culprits.items() if name in self._before), error)
-                named = ", ".join(f"`{name}`" for name in culprits.keys() & self._before) or "its variables"
-                raise CannotSave(f"{named} cannot be saved ({type(why).__name__}: {why})") from None
-        self._left |= culprits.keys()
-        return self.saved(frame)
+                if _can_restore_in_place(self._initial_objects[name]):
+                    contents[name] = _get_contents(self._initial_objects[name])
+            return dump_parts((contents, variables, _get_random_state()), names)
+        except Exception as error:  # Pickling can run user code.
+            errors = _find_unpicklable({**variables, **contents}, names)
+            if not errors or errors.keys() & self._initial_names:
+                cause = next((failure for name, failure in errors.items() if name in self._initial_names), error)
+                subject = ", ".join(f"`{name}`" for name in errors.keys() & self._initial_names) or "The variables"
+                raise CheckpointSaveError(f"{subject} cannot be saved ({type(cause).__name__}: {cause})") from None
+        self._skipped |= errors.keys()
+        return self.save(frame)
 
-    def put_back(self, frame: FrameType, parts: Sequence[Buffer]) -> None:
-        """Make the variables in `frame` what they were when `parts` were saved.
+    def restore(self, frame: FrameType, parts: Sequence[Buffer]) -> None:
+        """Restore the variables from the result of `save`.
 
-        Raises:
-            CheckpointMismatchError: the function has not the variables that it had then.
-            Exception: whatever unpickling raises; nothing has been changed then.
+        If unpickling fails or `CheckpointMismatchError` is raised, no variable has changed.
         """
-        contents, now, randomness = _Unpickler(parts, self._begun).load()
+        contents, variables, random_state = _ReferenceUnpickler(parts, self._initial_objects).load()
         for name, content in contents.items():
-            _check(name, self._begun[name], content)
+            _check_compatible(name, self._initial_objects[name], content)
         for name, content in contents.items():
-            _fill(self._begun[name], content)
-        _bind(frame, now)
-        _restore_random(randomness)
+            _restore_in_place(self._initial_objects[name], content)
+        _write_locals(frame, variables)
+        _set_random_state(random_state)
 
 
-# ---------------------------------------------------------------- the function's frame
-
-
-def _variables(frame: FrameType) -> dict[str, Any]:
+def _read_locals(frame: FrameType) -> dict[str, Any]:
     return {name: value for name, value in frame.f_locals.items() if name.isidentifier() and name[:2] != "__"}
 
 
-def _bind(frame: FrameType, values: Mapping[str, Any]) -> None:
-    found = frame.f_locals
-    found.update(values)
+def _write_locals(frame: FrameType, values: Mapping[str, Any]) -> None:
+    frame.f_locals.update(values)
     if sys.version_info < (3, 13):
-        # Later Pythons write through (PEP 667); these take the dictionary back when asked, as for their debuggers.
+        # Before PEP 667, changes to f_locals must be copied back to the frame.
         ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), ctypes.c_int(0))
 
 
-# ---------------------------------------------------------------- objects that stay what they are
-
-
-def _bound(value: Any) -> bool:
-    """Return whether a new run makes it as good as the old one had it."""
+def _is_recreated(value: object) -> bool:
+    """Return whether a new attempt creates an equivalent object, so that this one need not be saved."""
     if isinstance(value, type | ModuleType | FunctionType | BuiltinFunctionType):
         return True
     if isinstance(value, io.IOBase) and value.closed:
@@ -122,54 +115,49 @@ def _bound(value: Any) -> bool:
     return is_lock(value) or is_connection(value) or type(value).__module__.partition(".")[0] == "tqdm"
 
 
-def _keeps_itself(value: Any) -> bool:
-    return _bound(value) or _filled(value)
-
-
-def _filled(value: Any) -> bool:
-    """Return whether an object can be filled again with what was in it."""
-    kind: Any = type(value)
-    if kind in _CONTAINERS:
+def _can_restore_in_place(value: Any) -> bool:
+    cls: Any = type(value)
+    if cls in _CONTAINERS:
         return True
     if _is_array(value):
         return bool(value.flags.writeable)
     return (
         hasattr(value, "__dict__")
-        and not _bound(value)
-        and kind.__reduce_ex__ is object.__reduce_ex__
-        and kind.__reduce__ is object.__reduce__
-        and kind.__hash__ in _HASHED_AS_ITSELF
-        and kind not in copyreg.dispatch_table
-        # What holds more than its attributes, such as a list's subclass.
+        and not _is_recreated(value)
+        and cls.__reduce_ex__ is object.__reduce_ex__
+        and cls.__reduce__ is object.__reduce__
+        and cls.__hash__ in _IDENTITY_HASHES
+        and cls not in copyreg.dispatch_table
+        # Subclasses of these types have state outside their attributes.
         and not isinstance(value, (*_CONTAINERS, tuple, frozenset, str, bytes, int, float, BaseException))
     )
 
 
-def _is_array(value: Any) -> bool:
+def _is_array(value: object) -> bool:
     numpy = sys.modules.get("numpy")
     return numpy is not None and type(value) is numpy.ndarray
 
 
-def _content(value: Any) -> Any:
-    """Return what is in an object, apart from the object itself."""
+def _get_contents(value: Any) -> Any:
+    """Return an object's contents as a separate object, because the object itself is pickled by reference."""
     if type(value) in _CONTAINERS:
         return value.copy()
     if _is_array(value):
         return value[...]
-    # What pickle would give a new object of its class.
+    # The third item is the state that pickle would restore.
     return value.__reduce_ex__(pickle.HIGHEST_PROTOCOL)[2]
 
 
-def _check(name: str, value: Any, content: Any) -> None:
+def _check_compatible(name: str, value: Any, content: Any) -> None:
     if _is_array(value):
-        fits = _is_array(content) and (value.shape, value.dtype) == (content.shape, content.dtype)
+        compatible = _is_array(content) and (value.shape, value.dtype) == (content.shape, content.dtype)
     else:
-        fits = type(value) not in _CONTAINERS or type(value) is type(content)
-    if not fits:
-        raise CheckpointMismatchError(f"`{name}` is another one than it was")
+        compatible = type(value) not in _CONTAINERS or type(value) is type(content)
+    if not compatible:
+        raise CheckpointMismatchError(f"`{name}` has a different type or shape")
 
 
-def _fill(value: Any, content: Any) -> None:
+def _restore_in_place(value: Any, content: Any) -> None:
     if _is_array(value):
         value[...] = content
     elif type(value) in _CONTAINERS:
@@ -181,48 +169,41 @@ def _fill(value: Any, content: Any) -> None:
         attributes, slots = content if isinstance(content, tuple) else (content, None)
         vars(value).clear()
         vars(value).update(attributes or {})
-        for name, each in (slots or {}).items():
-            setattr(value, name, each)
+        for name, slot_value in (slots or {}).items():
+            setattr(value, name, slot_value)
 
 
-# ---------------------------------------------------------------- pickles
+class _ReferencePickler(cloudpickle.Pickler):
+    """Pickles an object as a variable name if its ID is in `names`."""
 
-
-class _Pickler(cloudpickle.Pickler):
-    def __init__(self, file: io.BytesIO, names: Mapping[int, str], large: Callable[[Any], bool]) -> None:
-        super().__init__(file, protocol=pickle.HIGHEST_PROTOCOL, buffer_callback=large)
+    def __init__(
+        self, file: io.BytesIO, names: Mapping[int, str], buffer_callback: Callable[[pickle.PickleBuffer], bool]
+    ) -> None:
+        super().__init__(file, protocol=pickle.HIGHEST_PROTOCOL, buffer_callback=buffer_callback)
         self._names = names
 
-    def persistent_id(self, value: Any) -> str | None:
+    def persistent_id(self, value: object) -> str | None:
         return self._names.get(id(value))
 
 
-class _Unpickler(pickle.Unpickler):
-    def __init__(self, parts: Sequence[Buffer], begun: Mapping[str, Any]) -> None:
+class _ReferenceUnpickler(pickle.Unpickler):
+    def __init__(self, parts: Sequence[Buffer], initial_objects: Mapping[str, Any]) -> None:
         super().__init__(io.BytesIO(parts[0]), buffers=parts[1:])
-        self._begun = begun
+        self._initial_objects = initial_objects
 
-    def persistent_load(self, name: str) -> Any:
-        if name not in self._begun:
-            raise CheckpointMismatchError(f"`{name}` is not there")
-        return self._begun[name]
-
-
-def pickled(value: Any) -> list[Buffer]:
-    """Return any value as parts: its pickle, then its large buffers, uncopied.
-
-    Raises:
-        Exception: whatever pickling raises.
-    """
-    return _pickled(value, {})
+    def persistent_load(self, name: str) -> object:
+        if name not in self._initial_objects:
+            raise CheckpointMismatchError(f"`{name}` is not defined")
+        return self._initial_objects[name]
 
 
-def unpickled(parts: Sequence[Buffer]) -> Any:
-    """Return what `pickled` was given."""
-    return _Unpickler(parts, {}).load()
+def load_parts(parts: Sequence[Buffer]) -> Any:
+    """Deserialize the result of `dump_parts`."""
+    return _ReferenceUnpickler(parts, {}).load()
 
 
-def _pickled(value: Any, names: Mapping[int, str]) -> list[Buffer]:
+def dump_parts(value: object, names: Mapping[int, str] = {}) -> list[Buffer]:
+    """Return a value's pickle stream, followed by views of its large buffers."""
     buffers: list[Buffer] = []
 
     def in_band(buffer: pickle.PickleBuffer) -> bool:
@@ -230,39 +211,35 @@ def _pickled(value: Any, names: Mapping[int, str]) -> list[Buffer]:
             raw = buffer.raw()
         except BufferError:
             return True
-        if raw.nbytes >= _IN_BAND:
+        if raw.nbytes >= _MIN_OUT_OF_BAND_SIZE:
             buffers.append(raw)
             return False
         return True
 
     file = io.BytesIO()
-    _Pickler(file, names, in_band).dump(value)
+    _ReferencePickler(file, names, in_band).dump(value)
     return [file.getbuffer(), *buffers]
 
 
-def _culprits(values: Mapping[str, Any], names: Mapping[int, str]) -> dict[str, Exception]:
-    """Return which variables cannot be pickled, and why."""
-    found: dict[str, Exception] = {}
+def _find_unpicklable(values: Mapping[str, Any], names: Mapping[int, str]) -> dict[str, Exception]:
+    errors: dict[str, Exception] = {}
     for name, value in values.items():
         try:
-            _pickled(value, names)
-        except Exception as own:  # pickling runs the user's own code
-            found[name] = own
-    return found
+            dump_parts(value, names)
+        except Exception as error:  # Pickling can run user code.
+            errors[name] = error
+    return errors
 
 
-# ---------------------------------------------------------------- random numbers
-
-
-def _random_state() -> tuple[Any, Any] | None:
-    """Return the state of the process's generators; None where others use them too."""
+def _get_random_state() -> tuple[Any, Any] | None:
+    """Return the state of the global random generators, or None if other tasks share this process."""
     if not in_own_process():
         return None
     numpy = sys.modules.get("numpy.random")
     return random.getstate(), numpy.get_state() if numpy is not None else None
 
 
-def _restore_random(state: tuple[Any, Any] | None) -> None:
+def _set_random_state(state: tuple[Any, Any] | None) -> None:
     if state is None or not in_own_process():
         return
     random.setstate(state[0])

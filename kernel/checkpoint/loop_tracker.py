@@ -1,9 +1,8 @@
-"""How far one execution of a task is in its loops, and what a checkpoint holds of that.
+"""Tracking of a task's position in nested ``mesh.resume`` loops, and scheduling of its checkpoints.
 
-Loops are told apart by their order: the second loop that began in the third item of the first is the same one in a new
-run of the same code. A checkpoint holds, for each loop that was running, the item that it was at and the variables of
-its function when it asked for that item; of loops that had ended before, the variables at their end. A new run comes
-by the same loops, and each puts back what it finds of itself.
+A loop is identified by its start order within the current iteration of its parent, which is the same in every attempt.
+A checkpoint stores each active loop's position and variables as of the start of its current iteration, and the final
+variables of finished loops. In a new attempt, each loop restores its own entry when it starts.
 """
 
 from __future__ import annotations
@@ -17,354 +16,354 @@ from dataclasses import dataclass, field, replace
 from itertools import chain, islice
 from pathlib import PurePath
 from types import FrameType
-from typing import Any
+from typing import TypeVar
 
-from computemesh.kernel.checkpoint.frame_state import CannotSave, CheckpointMismatchError, Variables, pickled, unpickled
+from computemesh.kernel.checkpoint.frame_state import (
+    CheckpointMismatchError,
+    CheckpointSaveError,
+    FrameState,
+    dump_parts,
+    load_parts,
+)
 from computemesh.runtime.checkpoints import Buffer, CheckpointBackend
 
-SHARE = 0.03
-"""Most of a task's time that may go into saving."""
-FIRST, MAX_INTERVAL = 1.0, 10.0
-"""Seconds until the first checkpoint, and between two where saving costs little."""
-LOST = 0.05
-"""Of a short run so much may be lost, so that many short tasks do not save all the time."""
-TELL_SECONDS = 0.5
-"""Between two words of progress."""
-HELD = 256_000_000
-"""Most bytes of a loop's variables that are held in memory for the sake of other loops; a larger one runs again."""
-_PLAIN = (str, int, float, bool, bytes, type(None))
+T = TypeVar("T")
+
+MAX_OVERHEAD = 0.03
+"""Fraction of a task's runtime that checkpoints may take."""
+MIN_INTERVAL, MAX_INTERVAL = 1.0, 10.0
+"""Range of the checkpoint interval in seconds, unless `MAX_OVERHEAD` requires a longer one."""
+MAX_LOST_FRACTION = 0.05
+"""Within that range, the interval is this fraction of the runtime so far."""
+PROGRESS_INTERVAL = 0.5
+"""Seconds between progress reports."""
+MAX_RETAINED_SIZE = 256_000_000
+"""Bytes of an outer or finished loop's state that may stay in memory for later checkpoints."""
+_SCALAR_TYPES = (str, int, float, bool, bytes, type(None))
 _NEVER = float("inf")
 
 
 @dataclass(frozen=True)
-class Mark:
-    """A loop as it was when it asked for an item."""
+class LoopState:
+    """The saved state of a loop between two iterations."""
 
-    number: int
-    """How many loops had begun before it in the same item of the loop around it."""
+    index: int
+    """Start order within the current iteration of the parent loop."""
     done: int = 0
-    order: int = 0
-    """A check of the items that are done, so that others are not taken for them."""
+    checksum: int = 0
+    """Checksum of the completed items, which detects a different order."""
     variables: list[Buffer] | None = None
-    """None: as the function makes them by itself."""
-    ended: dict[int, Mark] = field(default_factory=dict)
-    """Loops that have ended since, by their numbers."""
+    """None during the first iteration, when there is nothing to restore."""
+    finished: dict[int, LoopState] = field(default_factory=dict)
+    """Child loops that have finished in the current iteration, by index."""
 
-    def __reduce__(self) -> tuple[Any, ...]:
-        # Buffers within buffers: none of them is copied.
+    def __reduce__(self) -> tuple[object, ...]:
+        # PickleBuffer avoids copying the parts.
         variables = None if self.variables is None else [pickle.PickleBuffer(part) for part in self.variables]
-        return Mark, (self.number, self.done, self.order, variables, self.ended)
+        return LoopState, (self.index, self.done, self.checksum, variables, self.finished)
 
 
 @dataclass(frozen=True)
-class Record:
-    """What one checkpoint holds."""
+class CheckpointRecord:
+    """The contents of a checkpoint."""
 
     run: int
-    """Which run of a cell it is of, where one task has several."""
-    path: tuple[Mark, ...]
-    """The task itself, then its loops from the outermost in."""
+    """Index of the cell run, if the task contains several."""
+    path: tuple[LoopState, ...]
+    """The root entry for the task, followed by the active loops from outermost to innermost."""
     state: list[Buffer] | None = None
-    """What was given to `checkpoint`."""
+    """The value passed to ``mesh.checkpoint``."""
 
-    def __reduce__(self) -> tuple[Any, ...]:
+    def __reduce__(self) -> tuple[object, ...]:
         state = None if self.state is None else [pickle.PickleBuffer(part) for part in self.state]
-        return Record, (self.run, self.path, state)
+        return CheckpointRecord, (self.run, self.path, state)
 
 
 @dataclass(eq=False)
-class _Loop:
-    """A loop that runs; the first stands for the task itself."""
+class _ActiveLoop:
+    """A running loop, or the root entry that represents the task."""
 
-    number: int
-    variables: Variables | None = None
+    index: int
+    variables: FrameState | None = None
     done: int = 0
-    order: int = 0
-    begun: int = 0
-    """How many loops have begun within the current item."""
-    ended: dict[int, Mark] = field(default_factory=dict)
-    mark: Mark | None = None
-    """This loop as it was when it asked for the current item, where that was noted."""
-    marks: bool = False
-    """Whether loops within need that."""
-    marked: float = 0.0
-    """When the next mark is worth its cost."""
-    continues: bool = False
-    """Whether the checkpoint that the task goes on from has more to say of loops within."""
+    checksum: int = 0
+    children_started: int = 0
+    """Number of child loops started in the current iteration."""
+    finished: dict[int, LoopState] = field(default_factory=dict)
+    state: LoopState | None = None
+    """The state at the start of the current iteration, if it was captured."""
+    has_children: bool = False
+    """Whether to capture `state`, which child loops need for their checkpoints."""
+    next_capture: float = 0.0
+    """Earliest time of the next capture that stays within `MAX_OVERHEAD`."""
+    resuming: bool = False
+    """Whether the loaded checkpoint contains child loops that have not been reached yet."""
     saved: bool = False
-    cannot: bool = False
-    every: float | None = None
-    """How often the user wants it saved, in seconds."""
+    unpicklable: bool = False
+    interval: float | None = None
+    """The checkpoint interval requested by the user, in seconds."""
 
 
-def checkpoint_interval(worked: float, cost: float, every: float | None) -> float:
-    """Return how long to wait after a checkpoint, for a task that has worked so long, when saving took `cost`.
+def checkpoint_interval(runtime: float, cost: float, interval: float | None) -> float:
+    """Return the time until the next checkpoint, given the `cost` of the last one. All values are in seconds.
 
-    `every` is what the user has asked for, which counts whatever it costs. All in seconds.
+    An explicit `interval` applies regardless of the cost.
     """
-    if every is not None:
-        return every
-    return max(cost / SHARE, min(MAX_INTERVAL, max(FIRST, worked * LOST)))
+    if interval is not None:
+        return interval
+    return max(cost / MAX_OVERHEAD, min(MAX_INTERVAL, max(MIN_INTERVAL, runtime * MAX_LOST_FRACTION)))
 
 
-class _Nobody:
-    """The keeper of what runs outside tasks: it keeps nothing, and never has time to."""
+class _NullBackend:
+    """The backend outside a task. Its `save_duration` of None means that a checkpoint is never due."""
 
     save_duration: float | None = None
-    tracker: Any = None
+    tracker: object = None
 
-    def load(self) -> list[Buffer] | None:
-        """There is nothing."""
-        return None
-
-    def save(self, parts: Sequence[Buffer]) -> None:
-        """Never called."""
-
-    def progress(self, done: float, total: float) -> None:
-        """Nobody asks."""
-
-    def note(self, text: str) -> None:
-        """Nobody reads it."""
+    def load(self) -> None: ...
+    def save(self, parts: Sequence[Buffer]) -> None: ...
+    def progress(self, done: float, total: float) -> None: ...
+    def note(self, text: str) -> None: ...
 
 
 class LoopTracker:
-    """One execution of a task, or one run of a cell within it. `keeper` None keeps nothing."""
+    """Manages the checkpoints of one task attempt, or of one cell run within it.
+
+    `previous` is the tracker of the preceding run, which may already have loaded the checkpoint.
+    """
 
     def __init__(
         self,
-        keeper: CheckpointBackend | None,
+        backend: CheckpointBackend | None,
         run: int = 0,
-        before: LoopTracker | None = None,
+        previous: LoopTracker | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        self._keeper: CheckpointBackend = keeper or _Nobody()
-        self._keeps, self._run, self._clock = keeper is not None, run, clock
-        self._found: Record | None = before._found if before is not None else None
-        self._looked: bool = keeper is None or (before is not None and before._looked)
-        self._began = clock()
-        self._saved_at, self._cost = self._began, 0.0
-        self._due = _NEVER if keeper is None else self._began + FIRST
-        self._told = 0.0
-        self._tells_itself = False
-        task = _Loop(0, mark=Mark(0), continues=True)
-        self._loops = [task]
+        self._backend: CheckpointBackend = backend or _NullBackend()
+        self._enabled, self._run, self._clock = backend is not None, run, clock
+        self._loaded_record: CheckpointRecord | None = previous._loaded_record if previous is not None else None
+        self._load_attempted: bool = backend is None or (previous is not None and previous._load_attempted)
+        self._started_at = clock()
+        self._saved_at, self._cost = self._started_at, 0.0
+        self._next_save = _NEVER if backend is None else self._started_at + MIN_INTERVAL
+        self._next_report = 0.0
+        self._explicit_progress = False
+        root = _ActiveLoop(0, state=LoopState(0), resuming=True)
+        self._loops = [root]
 
-    # ------------------------------------------------------------ a state of the task's own
-
-    def restored(self, default: Any) -> Any:
-        """Return the state that was saved, else `default`."""
-        record = self._record()
+    def restore(self, default: object) -> object:
+        """Return the state saved by `checkpoint`, or `default`."""
+        record = self._load_record()
         if record is None or record.state is None:
             return default
         try:
-            return unpickled(record.state)
-        except Exception as error:  # unpickling runs the user's own code
-            self._refuse(f"the saved state cannot be read ({type(error).__name__}: {error})")
+            return load_parts(record.state)
+        except Exception as error:  # Unpickling can run user code.
+            self._discard_record(f"the saved state cannot be read ({type(error).__name__}: {error})")
             return default
 
-    def checkpoint(self, state: Any) -> bool:
-        """Save `state` if it is time to; return whether that was done."""
+    def checkpoint(self, state: object) -> bool:
+        """Save `state` if a checkpoint is due, and return whether it was saved."""
         if len(self._loops) > 1:
             raise TypeError(
-                "mesh.checkpoint(…) is called within a loop over mesh.resume(…), which saves the function's variables "
-                "by itself: leave it out, or write an ordinary loop with mesh.restore and mesh.checkpoint"
+                "mesh.checkpoint() cannot be called inside a mesh.resume() loop, which saves variables automatically. "
+                "Remove the call, or use an ordinary loop with mesh.restore() and mesh.checkpoint()."
             )
         now = self._clock()
-        if now < self._due or not self._is_due(now) or self._is_ahead(loops=False):
+        if now < self._next_save or not self._is_due(now) or self._is_ahead(loops=False):
             return False
         try:
-            parts = pickled(state)
-        except Exception as error:  # pickling runs the user's own code
-            self._warn(f"This state cannot be saved ({type(error).__name__}: {error}): the task goes on without")
-            self._due = _NEVER
+            parts = dump_parts(state)
+        except Exception as error:  # Pickling can run user code.
+            self._warn(f"The state cannot be saved ({type(error).__name__}: {error}). Continuing without checkpoints.")
+            self._next_save = _NEVER
             return False
-        task = self._loops[0]
-        self._keep(Record(self._run, (replace(Mark(0), ended=task.ended),), parts), now)
+        root = self._loops[0]
+        self._save_record(CheckpointRecord(self._run, (replace(LoopState(0), finished=root.finished),), parts), now)
         return True
 
-    # ------------------------------------------------------------ loops
-
-    def over(self, items: Iterable[Any], every: float | None, frame: FrameType) -> Iterator[Any]:
-        """Go over `items` for the loop in `frame`, from where the checkpoint says."""
+    def iterate(self, items: Iterable[T], interval: float | None, frame: FrameType) -> Iterator[T]:
+        """Yield the remaining items to the loop in `frame`, and save checkpoints between them."""
         total = len(items) if isinstance(items, Sized) else 0
-        loop, mark = self._enter(frame)
-        loop.every = every
-        if every is not None and self._keeps:
-            self._due = self._saved_at + every
-        keeps, clock = self._keeps, self._clock
+        loop, state = self._enter(frame)
+        loop.interval = interval
+        if interval is not None and self._enabled:
+            self._next_save = self._saved_at + interval
+        enabled, clock = self._enabled, self._clock
         try:
-            # Nothing here is done for each item that can wait for its time: items may be short.
-            for item in self._continued(loop, mark, items, frame):
-                if keeps:
-                    loop.order = update_checksum(loop.order, item)
+            # Iterations can be very short, so keep the work per item minimal.
+            for item in self._resume(loop, state, items, frame):
+                if enabled:
+                    loop.checksum = update_checksum(loop.checksum, item)
                 yield item
                 loop.done += 1
                 now = clock()
-                if loop.mark is not None or loop.begun:
-                    loop.begun, loop.ended, loop.continues, loop.mark = 0, {}, False, None
-                if now >= self._due or loop.marks:
-                    self._save(loop, frame, now)
-                if now >= self._told:
-                    self._tell_of(loop, total)
-            self._told = 0.0
-            self._tell_of(loop, total)
-            self._leave(loop, frame)
+                if loop.state is not None or loop.children_started:
+                    loop.children_started, loop.finished, loop.resuming, loop.state = 0, {}, False, None
+                if now >= self._next_save or loop.has_children:
+                    self._maybe_save(loop, frame, now)
+                if now >= self._next_report:
+                    self._report_loop_progress(loop, total)
+            self._next_report = 0.0
+            self._report_loop_progress(loop, total)
+            self._finish(loop, frame)
         finally:
-            # Also when the loop is left by `break` or an error, with loops within that nobody has ended.
+            # After `break` or an exception, unfinished child loops are removed too.
             del self._loops[self._loops.index(loop) :]
 
-    def _enter(self, frame: FrameType) -> tuple[_Loop, Mark | None]:
-        """Note that a loop begins; return it, and what the checkpoint has of it."""
-        around, depth = self._loops[-1], len(self._loops)
-        loop = _Loop(around.begun)
-        around.begun += 1
-        around.marks = True
+    def _enter(self, frame: FrameType) -> tuple[_ActiveLoop, LoopState | None]:
+        """Push a new loop. Return it and its state in the loaded checkpoint, if any."""
+        parent, depth = self._loops[-1], len(self._loops)
+        loop = _ActiveLoop(parent.children_started)
+        parent.children_started += 1
+        parent.has_children = True
         self._loops.append(loop)
-        if not self._keeps:
+        if not self._enabled:
             return loop, None
-        loop.variables = Variables(frame)
-        loop.mark = Mark(loop.number)
-        record = self._record()
-        if record is None or not around.continues:
+        loop.variables = FrameState(frame)
+        loop.state = LoopState(loop.index)
+        record = self._load_record()
+        if record is None or not parent.resuming:
             return loop, None
-        if loop.number in record.path[depth - 1].ended:
-            return loop, record.path[depth - 1].ended[loop.number]
-        if depth >= len(record.path) or loop.number > record.path[depth].number:
-            around.continues = False
-        elif loop.number == record.path[depth].number:
-            loop.continues = depth + 1 < len(record.path)
-            around.continues = False
+        if loop.index in record.path[depth - 1].finished:
+            return loop, record.path[depth - 1].finished[loop.index]
+        if depth >= len(record.path) or loop.index > record.path[depth].index:
+            parent.resuming = False
+        elif loop.index == record.path[depth].index:
+            loop.resuming = depth + 1 < len(record.path)
+            parent.resuming = False
             return loop, record.path[depth]
         return loop, None
 
-    def _continued(self, loop: _Loop, mark: Mark | None, items: Iterable[Any], frame: FrameType) -> Iterator[Any]:
-        """Return the items that are left, and put the variables back, where there is a mark."""
-        rest = iter(items)
-        if mark is None or mark.variables is None or loop.variables is None:
-            return rest
-        # An iterator gives its items once: they are held until it is sure that they are the ones.
-        held: list[Any] | None = [] if rest is items else None
-        done = order = 0
-        for item in islice(rest, mark.done):
-            done, order = done + 1, update_checksum(order, item)
-            if held is not None:
-                held.append(item)
+    def _resume(self, loop: _ActiveLoop, state: LoopState | None, items: Iterable[T], frame: FrameType) -> Iterator[T]:
+        """Restore the variables from `state`, and return the remaining items."""
+        iterator = iter(items)
+        if state is None or state.variables is None or loop.variables is None:
+            return iterator
+        # An iterator cannot be restarted, so buffer its skipped items until the checksum is verified.
+        consumed: list[T] | None = [] if iterator is items else None
+        done = checksum = 0
+        for item in islice(iterator, state.done):
+            done, checksum = done + 1, update_checksum(checksum, item)
+            if consumed is not None:
+                consumed.append(item)
         try:
-            if (done, order) != (mark.done, mark.order):
-                raise CheckpointMismatchError("its items come in another order than before; sort them")  # noqa: TRY301
-            loop.variables.put_back(frame, mark.variables)
-        except Exception as error:  # unpickling runs the user's own code
-            self._refuse(
+            if (done, checksum) != (state.done, state.checksum):
+                raise CheckpointMismatchError("the order of the items has changed; sort them")  # noqa: TRY301
+            loop.variables.restore(frame, state.variables)
+        except Exception as error:  # Unpickling can run user code.
+            self._discard_record(
                 str(error) if isinstance(error, CheckpointMismatchError) else f"{type(error).__name__}: {error}", frame
             )
-            loop.continues = False
-            return iter(items) if held is None else chain(held, rest)
-        loop.done, loop.order, loop.mark, loop.saved = done, order, mark, True
-        return rest
+            loop.resuming = False
+            return iter(items) if consumed is None else chain(consumed, iterator)
+        loop.done, loop.checksum, loop.state, loop.saved = done, checksum, state, True
+        return iterator
 
-    def _save(self, loop: _Loop, frame: FrameType, now: float) -> None:
-        """An item is done, the loop has asked for the next one, and it may be time to save."""
-        if not self._keeps or loop.cannot:
+    def _maybe_save(self, loop: _ActiveLoop, frame: FrameType, now: float) -> None:
+        """Between iterations, save a checkpoint if one is due, and capture the state that child loops need."""
+        if not self._enabled or loop.unpicklable:
             return
-        due = now >= self._due and self._is_due(now) and not self._is_ahead(loops=True) and self._marked()
-        if not due and not (loop.marks and now >= loop.marked):
+        due = (
+            now >= self._next_save and self._is_due(now) and not self._is_ahead(loops=True) and self._parents_captured()
+        )
+        if not due and not (loop.has_children and now >= loop.next_capture):
             return
-        mark = self._mark(loop, frame)
-        if mark is None:
+        state = self._capture(loop, frame)
+        if state is None:
             return
         if due:
-            around = [replace(each.mark or Mark(each.number), ended=each.ended) for each in self._loops[:-1]]
-            self._keep(Record(self._run, (*around, mark)), now)
+            parents = [
+                replace(parent.state or LoopState(parent.index), finished=parent.finished)
+                for parent in self._loops[:-1]
+            ]
+            self._save_record(CheckpointRecord(self._run, (*parents, state)), now)
             loop.saved = True
-        if loop.marks:
-            loop.mark = _held(mark)
-            loop.marked = self._clock() + (self._clock() - now) / SHARE
+        if loop.has_children:
+            loop.state = _copy_state(state)
+            loop.next_capture = self._clock() + (self._clock() - now) / MAX_OVERHEAD
 
-    def _leave(self, loop: _Loop, frame: FrameType) -> None:
-        """A loop has come to its end; one that was worth saving is not to run again."""
-        if not loop.saved or loop.cannot:
+    def _finish(self, loop: _ActiveLoop, frame: FrameType) -> None:
+        """Record the final state of a checkpointed loop, so that a new attempt can skip the loop."""
+        if not loop.saved or loop.unpicklable:
             return
-        around = self._loops[self._loops.index(loop) - 1]
-        mark = loop.mark if loop.mark is not None and loop.mark.done == loop.done else self._mark(loop, frame)
-        held = _held(mark) if mark is not None else None
-        if held is not None:
-            around.ended[loop.number] = held
+        parent = self._loops[self._loops.index(loop) - 1]
+        state = loop.state if loop.state is not None and loop.state.done == loop.done else self._capture(loop, frame)
+        copy = _copy_state(state) if state is not None else None
+        if copy is not None:
+            parent.finished[loop.index] = copy
 
-    def _marked(self) -> bool:
-        """Return whether the loops around the innermost are noted as they were when they asked for their items."""
-        return all(loop.mark is not None for loop in self._loops[1:-1])
+    def _parents_captured(self) -> bool:
+        """Return whether all enclosing loops captured their state at the start of their current iteration."""
+        return all(loop.state is not None for loop in self._loops[1:-1])
 
-    def _mark(self, loop: _Loop, frame: FrameType) -> Mark | None:
+    def _capture(self, loop: _ActiveLoop, frame: FrameType) -> LoopState | None:
         if loop.variables is None:
             return None
         try:
-            return Mark(loop.number, loop.done, loop.order, loop.variables.saved(frame))
-        except CannotSave as error:
-            loop.cannot = True
-            self._warn(f"{error}: this loop begins anew when its node leaves", frame)
+            return LoopState(loop.index, loop.done, loop.checksum, loop.variables.save(frame))
+        except CheckpointSaveError as error:
+            loop.unpicklable = True
+            self._warn(f"{error}. This loop will restart if its node leaves.", frame)
             return None
 
-    # ------------------------------------------------------------ the keeper
-
-    def _record(self) -> Record | None:
-        """Return what the task's newest readable checkpoint holds, if it is of this run."""
-        while not self._looked:
-            parts = self._keeper.load()
+    def _load_record(self) -> CheckpointRecord | None:
+        """Return the task's newest readable checkpoint, if it belongs to this run."""
+        while not self._load_attempted:
+            parts = self._backend.load()
             if parts is None:
-                self._looked = True
+                self._load_attempted = True
                 break
             try:
-                self._found = unpickled(parts)
-                self._looked = True
-            except Exception as error:  # unpickling runs the user's own code
-                self._warn(f"A checkpoint cannot be read ({type(error).__name__}: {error}): the one before it is used")
-        return self._found if self._found is not None and self._found.run == self._run else None
+                self._loaded_record = load_parts(parts)
+                self._load_attempted = True
+            except Exception as error:  # Unpickling can run user code.
+                self._warn(f"A checkpoint cannot be read ({type(error).__name__}: {error}). Trying the previous one.")
+        return self._loaded_record if self._loaded_record is not None and self._loaded_record.run == self._run else None
 
     def _is_ahead(self, *, loops: bool) -> bool:
-        """Return whether the checkpoint that the task goes on from is of a place that this run has yet to come to."""
-        found = self._found
-        if found is None or found.run < self._run:
+        """Return whether the loaded checkpoint is ahead of this attempt, and so must not be overwritten."""
+        record = self._loaded_record
+        if record is None or record.run < self._run:
             return False
-        return found.run > self._run or (loops and any(loop.continues for loop in self._loops))
+        return record.run > self._run or (loops and any(loop.resuming for loop in self._loops))
 
-    def _refuse(self, why: str, frame: FrameType | None = None) -> None:
-        self._found = None
-        self._warn(f"A checkpoint of this task does not fit, so it begins anew: {why}", frame)
+    def _discard_record(self, reason: str, frame: FrameType | None = None) -> None:
+        self._loaded_record = None
+        self._warn(f"Cannot restore the checkpoint: {reason}. Starting from the beginning.", frame)
 
     def _is_due(self, now: float) -> bool:
-        """Return whether it is time to save, with what the last time has cost in the end."""
-        spent = self._keeper.save_duration
-        if spent is None:
+        """Update the schedule with the full cost of the last save, and return whether a checkpoint is due."""
+        duration = self._backend.save_duration
+        if duration is None:
             return False
-        cost = self._cost + spent
+        cost = self._cost + duration
         if cost:
-            every = next((loop.every for loop in reversed(self._loops) if loop.every is not None), None)
-            self._due = self._saved_at + checkpoint_interval(self._saved_at - self._began, cost, every)
-        return now >= self._due
+            interval = next((loop.interval for loop in reversed(self._loops) if loop.interval is not None), None)
+            self._next_save = self._saved_at + checkpoint_interval(self._saved_at - self._started_at, cost, interval)
+        return now >= self._next_save
 
-    def _keep(self, record: Record, began: float) -> None:
-        self._found = None  # what it went on from is of no more use
-        self._keeper.save(pickled(record))
+    def _save_record(self, record: CheckpointRecord, start: float) -> None:
+        self._loaded_record = None
+        self._backend.save(dump_parts(record))
         self._saved_at = self._clock()
-        self._cost = self._saved_at - began
-
-    # ------------------------------------------------------------ words
+        self._cost = self._saved_at - start
 
     def progress(self, done: float, total: float) -> None:
-        """Take the task's own word for how far it is."""
-        self._tells_itself = True
-        self._tell(done, total)
+        """Report explicit progress, and disable the automatic reports of loops."""
+        self._explicit_progress = True
+        self._report_progress(done, total)
 
-    def _tell_of(self, loop: _Loop, total: int) -> None:
-        if loop is self._loops[1] and not self._tells_itself:
-            self._tell(loop.done, total)
+    def _report_loop_progress(self, loop: _ActiveLoop, total: int) -> None:
+        if loop is self._loops[1] and not self._explicit_progress:
+            self._report_progress(loop.done, total)
 
-    def _tell(self, done: float, total: float) -> None:
+    def _report_progress(self, done: float, total: float) -> None:
         now = self._clock()
-        if now < self._told and done != total:
+        if now < self._next_report and done != total:
             return
-        self._told = now + TELL_SECONDS
-        self._keeper.progress(done, total)
+        self._next_report = now + PROGRESS_INTERVAL
+        self._backend.progress(done, total)
         from computemesh.kernel.remote.sink import current_sink
 
         sink = current_sink()
@@ -372,31 +371,31 @@ class LoopTracker:
             sink.progress(done, total)
 
     def _warn(self, text: str, frame: FrameType | None = None) -> None:
-        """Warn at the loop in `frame`, else at the call into this package, and note it where the task's progress is."""
-        self._keeper.note(text)
+        """Attribute a warning to `frame` or to the user's call, and display it with the task's progress."""
+        self._backend.note(text)
         if frame is None:
             warnings.warn(text, RuntimeWarning, stacklevel=4)
         else:
             warnings.warn_explicit(text, RuntimeWarning, frame.f_code.co_filename, frame.f_lineno)
 
 
-def _held(mark: Mark) -> Mark | None:
-    """Return a mark that does not change with the variables; None where that would take too much memory."""
-    if mark.variables is None:
-        return mark
-    if sum(memoryview(part).nbytes for part in mark.variables) > HELD:
+def _copy_state(state: LoopState) -> LoopState | None:
+    """Copy the buffers of a state, which alias live variables. Return None if they are too large."""
+    if state.variables is None:
+        return state
+    if sum(memoryview(part).nbytes for part in state.variables) > MAX_RETAINED_SIZE:
         return None
-    return replace(mark, variables=[bytearray(part) for part in mark.variables])
+    return replace(state, variables=[bytearray(part) for part in state.variables])
 
 
-def update_checksum(before: int, item: Any) -> int:
-    """Return a running check of items in their order; of one that has no plain form only its type counts."""
+def update_checksum(checksum: int, item: object) -> int:
+    """Add an item to an order-sensitive checksum. An item without a stable repr contributes only its type."""
     if type(item) is int:
-        return (before * 1_000_003 + item) & 0xFFFF_FFFF
+        return (checksum * 1_000_003 + item) & 0xFFFF_FFFF
     if isinstance(item, tuple):
-        for each in item[:4]:
-            before = update_checksum(before, each)
-        return before
-    plain = type(item) in _PLAIN or isinstance(item, PurePath)
-    text = repr(item)[:1000] if plain else type(item).__name__
-    return zlib.crc32(text.encode("utf-8", "surrogatepass"), before)
+        for element in item[:4]:
+            checksum = update_checksum(checksum, element)
+        return checksum
+    has_stable_repr = type(item) in _SCALAR_TYPES or isinstance(item, PurePath)
+    text = repr(item)[:1000] if has_stable_repr else type(item).__name__
+    return zlib.crc32(text.encode("utf-8", "surrogatepass"), checksum)

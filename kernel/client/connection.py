@@ -1,7 +1,8 @@
-"""The notebook's connection to a mesh: found, opened, kept and, where there is none, replaced by local threads."""
+"""Connections to a mesh, and the process-wide default connection with its fallback to local threads."""
 
 from __future__ import annotations
 
+import logging
 import os
 import sys
 import threading
@@ -9,9 +10,12 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
-from typing import Any
+from html import escape
+from typing import Any, Protocol, Self
 
-from distributed import Client, Future, default_client
+from dask.system import CPU_COUNT
+from dask.typing import Key
+from distributed import Client, Future, default_client, get_client, get_worker, secede
 from distributed.client import SourceCode
 
 from computemesh import config
@@ -40,98 +44,77 @@ from computemesh.kernel.display.reports import (
 from computemesh.kernel.display.stream import OutputRouter
 from computemesh.kernel.serialization.modules import wrap_graph
 from computemesh.models.jobs import CELL_FILENAME_PREFIX
+from computemesh.net.api_client import DriverClient, local_versions
 from computemesh.security.credentials import Identity, find_identity, home_directory
+from computemesh.security.dask_tls import MeshSecurity, client_security
 from computemesh.security.delegation import delegated_identity, in_task, request_delegated_identity
+from computemesh.utils.errors import log_and_suppress
 
-# Which cell or notebook sends work: on the mesh's screens its first line, or its path, is what the job is called.
+RECONNECT_TIMEOUT = 30.0
+"""Seconds to wait for a restarting scheduler."""
+CONNECT_RETRY_INTERVAL = 30.0
+"""Seconds between implicit connection attempts, so that not every cell waits for an unreachable mesh."""
+SUBMISSION_TIMEOUT = 2.0
+"""Seconds to wait for a new task to reach the scheduler. RPCs can overtake the batched stream that carries it."""
+MAX_TITLE_LENGTH = 120
+
+JobLabel = tuple[SourceCode, ...]
+"""A job's ID and dashboard title, encoded as the source code that Dask sends with a graph. Empty outside notebooks."""
+
+_job_label: ContextVar[JobLabel | None] = ContextVar("job_label", default=None)
+_thread_state = threading.local()
+_lock = threading.RLock()
+_current: Mesh | None = None
+_last_failure: tuple[float, Exception] | None = None
+_warned_local = False
 
 
-LONGEST = 120
-"""Characters of a line that are sent."""
-Cell = tuple[SourceCode, ...]
-"""As Dask's clients tell it with a graph; empty outside of notebooks."""
-_told: ContextVar[Cell | None] = ContextVar("told", default=None)
+class _HasKey(Protocol):
+    @property
+    def key(self) -> Key: ...
 
 
-def current_job_label() -> Cell:
-    """Return the cell that runs, or the one that `sent_by` names."""
-    if (told := _told.get()) is not None:
-        return told
+TaskReference = Key | _HasKey
+"""A task's key, its future, or a job."""
+
+
+def current_job_label() -> JobLabel:
+    """Return the label set by `use_job_label`, or else the number and first line of the running cell."""
+    if (label := _job_label.get()) is not None:
+        return label
     module = sys.modules.get("IPython")
     shell: Any = module.get_ipython() if module is not None else None
-    # What IPython keeps as the input of the cell that runs; Dask reads it there too.
+    # IPython stores the source of the running cell here. Dask reads the same attribute.
     text = str(getattr(getattr(shell, "history_manager", None), "_i00", ""))
-    first = text.lstrip()[:LONGEST].partition("\n")[0].rstrip()
-    return make_job_label(shell.execution_count, first) if first else ()
+    title = text.lstrip()[:MAX_TITLE_LENGTH].partition("\n")[0].rstrip()
+    return make_job_label(shell.execution_count, title) if title else ()
 
 
-def make_job_label(cell: object, title: str) -> Cell:
-    """Return a cell by its number, or a whole notebook by its run."""
-    return (SourceCode(title[:LONGEST], 0, 0, f"{CELL_FILENAME_PREFIX}{cell}"),)
+def make_job_label(cell_id: object, title: str) -> JobLabel:
+    """Create a label from a cell's execution count or the ID of a notebook run."""
+    return (SourceCode(title[:MAX_TITLE_LENGTH], 0, 0, f"{CELL_FILENAME_PREFIX}{cell_id}"),)
 
 
 @contextmanager
-def use_job_label(cell: Cell) -> Iterator[None]:
-    """Let what is sent here be `cell`'s: threads go on with its work while other cells run."""
-    before = _told.set(cell)
+def use_job_label(label: JobLabel) -> Iterator[None]:
+    """Label the graphs submitted in this block. A background thread needs this while other cells run."""
+    token = _job_label.set(label)
     try:
         yield
     finally:
-        _told.reset(before)
-
-
-# A task in a worker's thread that itself uses the mesh: on a plain Dask cluster it may, as with Dask's own client.
-
-
-_state = threading.local()
-
-
-def own_of_thread_task() -> Mesh | None:
-    """Return the mesh as the task of this thread may use it; None outside such a task.
-
-    The task's slot is given to others from then on: it may wait for them.
-
-    Raises:
-        InvalidRequirementError: it runs on a node of a mesh, whose worker serves many users and lends none of them its name.
-    """
-    import distributed
-
-    from computemesh.security.dask_tls import MeshSecurity
-
-    try:
-        worker = distributed.get_worker()
-    except ValueError:
-        # Outside a task, and in a capsule, which asks for a right of its own.
-        return None
-    if isinstance(worker.security, MeshSecurity):
-        raise InvalidRequirementError(
-            "This task runs in a thread of its node, where it cannot use the mesh itself: give it a process of its "
-            'own, with @mesh.task(executor="process")'
-        )
-    key = worker.get_current_task()
-    if getattr(_state, "key", None) != key:
-        _state.mesh, _state.key = Mesh(distributed.get_client(), owned=False), key
-        distributed.secede()
-    found: Mesh = _state.mesh
-    return found
-
-
-RECONNECT_SECONDS = 30.0
-"""How long work waits for a scheduler that is being restarted."""
-NO_MESH_SECONDS = 30.0
-"""How long a failed search for a mesh is remembered, so that each cell does not wait anew."""
-SUBMITTED_WITHIN = 2.0
-"""Seconds that a task which was just submitted may take until the scheduler knows it: questions overtake it."""
+        _job_label.reset(token)
 
 
 class MeshClient(Client):
-    """Dask's client, which remembers when its scheduler went away."""
+    """A Dask client that labels jobs, pickles local modules by value and records when it was disconnected."""
 
     disconnected_at: float | None = None
 
     def __init__(self, *args: Any, identity: Identity | None = None, **kwargs: Any) -> None:
         self._mesh_identity = identity
         super().__init__(*args, **kwargs)  # type: ignore[no-untyped-call]
+        # The first connection should fail fast, but a restarting scheduler needs more time.
+        dask_compat.set_reconnect_timeout(self, RECONNECT_TIMEOUT)
 
     @property
     def dashboard_link(self) -> str | None:
@@ -170,27 +153,38 @@ class MeshClient(Client):
         return super()._graph_to_futures(wrap_graph(expr), *args, **kwargs)  # type: ignore[no-untyped-call]
 
     @staticmethod
-    def _get_computation_code(stacklevel: int | None = None, nframes: int = 1) -> Any:
-        """Tell with each graph which cell sends it; called by Dask, for its reports with a `stacklevel`."""
+    def _get_computation_code(stacklevel: int | None = None, nframes: int = 1) -> tuple[SourceCode, ...]:
+        """Add the job label to each graph. Dask passes `stacklevel` only for performance reports."""
         if stacklevel is not None:
             return Client._get_computation_code(stacklevel + 1, nframes)
         return (*current_job_label(), *Client._get_computation_code(None, nframes))
 
     async def _reconnect(self) -> None:
         self.disconnected_at = time.time()
-        # Dask's own is wrapped to print a traceback when it is called off, as it is each time a new client takes over.
+        # Bypass Dask's decorator, which logs a traceback whenever a new client cancels this attempt.
         await getattr(Client._reconnect, "__wrapped__", Client._reconnect)(self)
 
 
 class Mesh:
-    """A connection to a mesh, to any Dask cluster, or to threads of this process.
+    """A connection to a mesh, to another Dask cluster or to local threads, as returned by `connect`.
 
-    Made by `connect`; ``client`` is the Dask client behind it, for all that Dask can do.
+    Attributes
+    ----------
+    identity : Identity or None
+        The user's credentials. None if this is not a connection to a mesh.
+    local : bool
+        Whether tasks run on threads of this process because no mesh was found.
+
+    Examples
+    --------
+    >>> with mesh.connect() as connection:  # doctest: +SKIP
+    ...     connection.client.submit(pow, 2, 10).result()
+    1024
     """
 
     def __init__(
         self,
-        client: Any,
+        client: Client,
         *,
         identity: Identity | None = None,
         address: str = "",
@@ -204,153 +198,180 @@ class Mesh:
         self._pid = os.getpid()
         self._client = client
         self._lock = threading.Lock()
-        self._renewal: CertificateRenewer | None = None
-        self._without_plugin = ""
+        self._renewer: CertificateRenewer | None = None
+        self._scheduler_without_plugin = ""
         self.warned_no_migration = False
-        """Whether the user knows that running tasks cannot move."""
         self.outputs = OutputRouter()
         self.upload_cache = UploadCache()
-        self.uploads: Any = Uploads()
+        self.uploads = Uploads()
         if identity is not None:
-            self._renewal = _renewal_of(identity)
-            self._renewal.start()
+            self._renewer = _create_renewer(identity)
+            self._renewer.start()
 
     @property
-    def client(self) -> Any:
-        """The Dask client, reconnected if its scheduler was restarted.
-
-        Raises:
-            DriverError: the mesh cannot be reached any more.
-        """
+    def client(self) -> Client:
+        """The Dask client. Access reconnects after a scheduler restart, and raises `DriverError` if that fails."""
         if self._pid != os.getpid():
             # The client's event loop thread does not exist after a fork, so every call would hang.
             raise RequestRejectedError(
                 "A forked child process cannot use the mesh connection. Make this call in the parent."
             )
         with self._lock:
-            deadline = time.monotonic() + RECONNECT_SECONDS
-            # With a driver to ask, a new client is open before Dask's has waited for its old address long enough.
+            deadline = time.monotonic() + RECONNECT_TIMEOUT
+            # Only external clusters wait for Dask to reconnect. On a mesh, asking the driver for the address is faster.
             while self.identity is None and self._client.status == "connecting" and time.monotonic() < deadline:
                 time.sleep(0.05)
             if self._client.status != "running":
-                self._reopen()
+                self._reconnect()
             return self._client
 
     @property
     def disconnected_at(self) -> float | None:
-        """When the scheduler last went away (seconds since the epoch), None if it never did."""
+        """When the scheduler connection was last lost, in seconds since the epoch, or None."""
         return getattr(self._client, "disconnected_at", None)
 
     @property
     def closed(self) -> bool:
-        """Whether the connection has been closed and nothing can reopen it."""
-        gone = self._client.status not in {"running", "connecting"}
-        return gone and self.identity is None and not self._address
+        """Whether the connection is permanently closed."""
+        disconnected = self._client.status not in {"running", "connecting"}
+        return disconnected and self.identity is None and not self._address
 
     def nodes(self) -> NodeList:
-        """Return the mesh's nodes, as a list that shows itself as a table, live for a while in a notebook."""
-        found = self._nodes()
-        found.refresh = self._nodes
-        return found
+        """List the nodes, like `computemesh.nodes`.
 
-    def _nodes(self) -> NodeList:
+        Returns
+        -------
+        NodeList
+
+        Examples
+        --------
+        >>> mesh.connect().nodes().names  # doctest: +SKIP
+        ('node-1', 'node-2')
+        """
+        nodes = self._fetch_nodes()
+        nodes.refresh = self._fetch_nodes
+        return nodes
+
+    def _fetch_nodes(self) -> NodeList:
         if self.identity is not None:
             return fetch_nodes(self.identity)
-        answer = self.call_plugin("mesh_nodes")
+        response = self.call_plugin("mesh_nodes")
         info = self.client.scheduler_info(n_workers=-1)
-        if answer is not None:
-            return NodeList(rows_from_plugin(answer, info))
+        if response is not None:
+            return NodeList(rows_from_plugin(response, info))
         return NodeList(rows_from_dask(info, self.local))
 
-    def _owner_of(self, task: object) -> Mesh:
+    def _get_owner(self, task: object) -> Mesh:
         """Return the connection that `task` was submitted on. A future can belong to another cluster."""
         client = task.client if isinstance(task, Future) else None
         if client is None or client is self._client or client.status != "running":
             return self
         return Mesh(client, owned=False)
 
-    def query_task(self, task: Any, question: str) -> Any:
-        """Ask the plugin about the task of a key, future or job; None where there is no plugin."""
+    def query_task(self, task: TaskReference, operation: str) -> Any:
+        """Like `call_plugin`, but for one task, which may not have reached the scheduler yet.
+
+        :meta private:
+        """
         if isinstance(task, list):
             raise InvalidRequirementError(
-                f"This asks about one task, and was given a list of {len(task)}: give one, such as x[0]"
+                f"Expected one task, but got a list of {len(task)}. Pass a single item, such as futures[0]."
             )
-        key, deadline = str(getattr(task, "key", task)), time.monotonic() + SUBMITTED_WITHIN
-        owner = self._owner_of(task)
-        while _on_its_way(task, answer := owner.call_plugin(question, key=key)) and time.monotonic() < deadline:
+        key, deadline = str(getattr(task, "key", task)), time.monotonic() + SUBMISSION_TIMEOUT
+        owner = self._get_owner(task)
+        while _is_in_flight(task, response := owner.call_plugin(operation, key=key)) and time.monotonic() < deadline:
             time.sleep(0.02)
-        return answer
+        return response
 
-    def why(self, task: Any) -> Placement:
-        """Explain where the task of a key, future or job runs, or why it does not."""
-        answer, key = self.query_task(task, "mesh_why"), str(getattr(task, "key", task))
-        if answer is not None:
-            return placement_from_plugin(key, answer)
-        owner = self._owner_of(task)
+    def why(self, task: TaskReference) -> Placement:
+        """Explain a task's placement, like `computemesh.why`.
+
+        Parameters
+        ----------
+        task : Future, Job or key
+            The task. A job stands for its first task.
+
+        Returns
+        -------
+        Placement
+
+        Examples
+        --------
+        >>> connection = mesh.connect()  # doctest: +SKIP
+        >>> connection.why(mesh.submit(pow, 2, 10)).chosen  # doctest: +SKIP
+        'node-1'
+        """
+        response, key = self.query_task(task, "mesh_why"), str(getattr(task, "key", task))
+        if response is not None:
+            return placement_from_plugin(key, response)
+        owner = self._get_owner(task)
         if owner.local:
-            return Placement(key, f"{key} runs on threads of this process: there is no mesh")
+            return Placement(key, f"{key} runs on local threads, because no mesh is connected.")
         client = owner.client
-        holders = client.sync(client.scheduler.who_has, keys=[getattr(task, "key", task)])
+        who_has = dask_compat.call_scheduler(client, "who_has", keys=[getattr(task, "key", task)])
         info = client.scheduler_info(n_workers=-1)
-        return placement_from_dask(key, [where for place in holders.values() for where in place], info)
+        return placement_from_dask(key, [address for addresses in who_has.values() for address in addresses], info)
 
-    def call_plugin(self, question: str, **arguments: Any) -> Any:
-        """Ask the plugin in the scheduler; None where there is no plugin."""
+    def call_plugin(self, operation: str, **kwargs: object) -> Any:
+        """Call an RPC handler of the scheduler plugin. Return None if the scheduler has no plugin.
+
+        :meta private:
+        """
         client = self.client
-        scheduler = client.scheduler.address
-        if self._without_plugin == scheduler:
+        scheduler = dask_compat.get_scheduler_address(client)
+        if self._scheduler_without_plugin == scheduler:
             return None
-
-        async def asked() -> Any:
-            return await getattr(client.scheduler, question)(**arguments)
-
-        answer = client.sync(asked)
-        if answer is None:
-            # Dask answers an unknown question with None and logs it; one such line is enough.
-            self._without_plugin = scheduler
-        return answer
+        response = dask_compat.call_scheduler(client, operation, **kwargs)
+        if response is None:
+            # Dask logs a warning for each unknown operation, so do not call it again.
+            self._scheduler_without_plugin = scheduler
+        return response
 
     def close(self) -> None:
-        """Close the connection; what others opened stays open."""
-        if self._renewal is not None:
-            self._renewal.stop()
+        """Close the connection. A client that was passed to `connect` stays open.
+
+        Examples
+        --------
+        >>> connection = mesh.connect()  # doctest: +SKIP
+        >>> connection.close()  # doctest: +SKIP
+        """
+        if self._renewer is not None:
+            self._renewer.stop()
         self.upload_cache.clear()
         # `Client.shutdown` of a `LocalMesh` calls this on the client's event loop, and then closes the client itself.
         if self._owned and self._client.status != "closing":
             self._client.close()
         self.identity, self._address = None, ""
 
-    def _reopen(self) -> None:
+    def _reconnect(self) -> None:
         if self.identity is None:
             if self.local:
-                self._client = _local_client()
+                self._client = _start_local_client()
                 return
             if self._address:
                 disconnected_at = self.disconnected_at
-                self._client = _open_address(self._address, RECONNECT_SECONDS)
+                self._client = _connect_to_address(self._address, RECONNECT_TIMEOUT)
                 self._client.disconnected_at = disconnected_at
                 return
-            raise NotConnectedError(
-                "The connection to this Dask cluster was closed: connect again with `mesh.connect(...)`"
-            )
-        if self._renewal is not None:
-            self._renewal.stop()
+            raise NotConnectedError("The connection is closed. Call `mesh.connect()` to open a new one.")
+        if self._renewer is not None:
+            self._renewer.stop()
         old, disconnected_at = self._client, self.disconnected_at
-        self._client = _open(self.identity, RECONNECT_SECONDS)
+        self._client = _connect_to_mesh(self.identity, RECONNECT_TIMEOUT)
         self._client.disconnected_at, self._client.cluster = disconnected_at, old.cluster
         dask_compat.inherit_default_config(old, self._client)
-        # Its futures are lost already and say so; closing waits for a scheduler that is gone, so not here.
-        threading.Thread(target=_closed, args=(old,), name="computemesh-close", daemon=True).start()
-        self._renewal = _renewal_of(self.identity)
-        self._renewal.start()
+        # Closing waits for the unreachable scheduler, so do it in the background.
+        threading.Thread(target=_close_stale_client, args=(old,), name="computemesh-close", daemon=True).start()
+        self._renewer = _create_renewer(self.identity)
+        self._renewer.start()
 
-    def _where(self) -> str:
+    def _describe_address(self) -> str:
         if self.local:
-            return "threads of this process (no mesh)"
-        address = self._client.scheduler.address if self._client.scheduler else "closed"
+            return "local threads (no mesh)"
+        address = dask_compat.get_scheduler_address(self._client)
         return f"{self.identity.driver}, scheduler {address}" if self.identity else address
 
-    def __enter__(self) -> Mesh:
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -361,143 +382,176 @@ class Mesh:
             return f"<Mesh: {self._client.status}>"
         workers = self._client.scheduler_info(n_workers=-1)["workers"].values()
         slots = sum(worker["nthreads"] for worker in workers)
-        return f"<Mesh: {self._where()}, {len(workers)} node{'s' * (len(workers) != 1)}, {slots} slots>"
+        return f"<Mesh: {self._describe_address()}, {len(workers)} node{'s' * (len(workers) != 1)}, {slots} slots>"
 
     def _repr_html_(self) -> str:
-        from html import escape
-
         try:
             table = self.nodes()._repr_html_()
         except DriverError as error:
             table = f"<p>{escape(str(error))}</p>"
-        return f"<p><b>Mesh</b> · {escape(self._where())}</p>{table}"
+        return f"<p><b>Mesh</b> · {escape(self._describe_address())}</p>{table}"
 
 
-def _on_its_way(task: Any, answer: Any) -> bool:
-    """Return whether the scheduler does not know `task`, a future, yet."""
-    return bool(answer) and answer.get("state") == "unknown" and getattr(task, "status", None) == "pending"
+def _is_in_flight(task: TaskReference, response: dict[str, object] | None) -> bool:
+    """Return whether `task` is a future that has not reached the scheduler yet."""
+    return response is not None and response.get("state") == "unknown" and getattr(task, "status", None) == "pending"
 
 
-def _renewal_of(identity: Identity) -> CertificateRenewer:
+def _create_renewer(identity: Identity) -> CertificateRenewer:
     return CertificateRenewer(identity, request_delegated_identity if identity.delegated and in_task() else None)
-
-
-_lock = threading.RLock()
-_current: Mesh | None = None
-_failed: tuple[float, Exception] | None = None
-_said_local = False
 
 
 def connect(
     address: str | None = None,
     *,
     home: str | os.PathLike[str] | None = None,
-    client: Any = None,
+    client: Client | None = None,
     timeout: float | None = None,
 ) -> Mesh:
-    """Connect this process to a mesh and make it the default for all that follows.
+    """Connect to a mesh and make it the default for this process.
 
-    Args:
-        address: a Dask scheduler of your own, such as ``tcp://10.0.0.5:8786``; by default the mesh that
-            ``mesh login`` or ``mesh up`` made known on this machine.
-        home: where ComputeMesh keeps its files; by default ``$COMPUTEMESH_HOME`` or the platform's config folder.
-        client: an open `distributed.Client` to use.
-        timeout: seconds to wait for an answer (``notebook.connect-timeout``).
+    This closes the previous default connection. Other functions connect implicitly if necessary, and use local threads
+    if they find no mesh.
 
-    Raises:
-        NotConnectedError: no mesh is known here; says how to log in.
-        DriverError: it does not answer, or does not let us in.
+    Parameters
+    ----------
+    address : str, optional
+        Address of an external Dask scheduler, such as ``"tcp://10.0.0.5:8786"``. By default, use the credentials saved
+        by ``mesh login`` or ``mesh up``.
+    home : path-like, optional
+        Directory of those credentials. The default is ``$COMPUTEMESH_HOME`` or the platform's configuration directory.
+    client : distributed.Client, optional
+        An existing client to use instead of `address`.
+    timeout : float, optional
+        Seconds to wait for a response. The default is ``notebook.connect-timeout``.
+
+    Returns
+    -------
+    Mesh
+
+    Raises
+    ------
+    NotConnectedError
+        If there are no credentials.
+    DriverError
+        If the mesh is unreachable, rejects the credentials, or has a different Python or Dask version.
+    ConfigurationError
+        If the configuration is invalid, or both `address` and `client` are given.
+
+    Examples
+    --------
+    >>> client = mesh.connect().client  # doctest: +SKIP
     """
-    global _current, _failed
-    if address is None and client is None and home is None and (own := own_of_thread_task()) is not None:
-        return own
+    global _current, _last_failure
+    if address is None and client is None and home is None and (mesh := _get_worker_mesh()) is not None:
+        return mesh
     config.validate()
-    wait = config.get_seconds("notebook.connect-timeout") if timeout is None else float(timeout)
+    timeout = config.get_seconds("notebook.connect-timeout") if timeout is None else float(timeout)
     with _lock:
         if client is not None:
             if address is not None:
-                raise ConfigurationError("connect() takes an address or a client, not both")
-            found = Mesh(client, owned=False)
+                raise ConfigurationError("Pass either an address or a client to connect(), not both.")
+            mesh = Mesh(client, owned=False)
         elif address is not None:
-            found = Mesh(_open_address(address, wait), address=address)
+            mesh = Mesh(_connect_to_address(address, timeout), address=address)
         else:
             identity = delegated_identity() if home is None and in_task() else find_identity(home_directory(home))
-            found = Mesh(_open(identity, wait), identity=identity)
-        if _current is not None and _current._client is not found._client:
-            dask_compat.inherit_default_config(_current._client, found._client)
+            mesh = Mesh(_connect_to_mesh(identity, timeout), identity=identity)
+        if _current is not None and _current._client is not mesh._client:
+            dask_compat.inherit_default_config(_current._client, mesh._client)
             _current.close()
-        _current, _failed = found, None
-        return found
+        _current, _last_failure = mesh, None
+        return mesh
 
 
 def get_mesh() -> Mesh:
-    """Return the mesh in use: as `known`, else threads of this process."""
+    """Return the result of `find_mesh`, or fall back to local threads."""
     global _current
     with _lock:
-        found = find_mesh()
-        if found is None:
-            _current = found = Mesh(_local_client(), local=True)
-        return found
+        mesh = find_mesh()
+        if mesh is None:
+            _current = mesh = Mesh(_start_local_client(), local=True)
+        return mesh
 
 
 def find_mesh() -> Mesh | None:
-    """Return the connected mesh, Dask's default client, or the mesh known on this machine.
+    """Return the current connection, adopt Dask's default client, or connect with the saved credentials.
 
-    Where there is none, says so once, and why, and returns None; a failed search is remembered for a while.
+    If all three fail, print the reason once and return None.
     """
-    global _current, _failed
-    if (own := own_of_thread_task()) is not None:
-        return own
+    global _current, _last_failure
+    if (mesh := _get_worker_mesh()) is not None:
+        return mesh
     with _lock:
-        existing = _default()
+        existing = _get_external_client()
         if _current is not None and not _current.closed and (existing is None or not _current.local):
             return _current
         if existing is not None:
             _current = Mesh(existing, owned=False)
             return _current
-        if _failed is None or time.monotonic() - _failed[0] > NO_MESH_SECONDS:
+        if _last_failure is None or time.monotonic() - _last_failure[0] > CONNECT_RETRY_INTERVAL:
             try:
                 return connect()
             except (NotConnectedError, DriverError) as error:
                 if in_task():
-                    # Local threads would hide that the task does not do what it was written for.
+                    # A fallback would hide that the subtasks do not run on the mesh.
                     raise
-                _failed = (time.monotonic(), error)
-        _say_local(_failed[1])
+                _last_failure = (time.monotonic(), error)
+        _warn_local(_last_failure[1])
         return None
 
 
 def disconnect() -> None:
-    """Close the mesh in use, if we opened it, and forget that none was found."""
-    global _current, _failed, _said_local
+    """Close the default connection and clear any recorded connection failure."""
+    global _current, _last_failure, _warned_local
     with _lock:
         if _current is not None:
             _current.close()
-        _current, _failed, _said_local = None, None, False
+        _current, _last_failure, _warned_local = None, None, False
 
 
-def _default() -> Any:
-    """Return a Dask client that somebody else has opened as the default; our local threads are none."""
+def _get_worker_mesh() -> Mesh | None:
+    """Return the connection for a task in a worker thread, or None elsewhere.
+
+    The task secedes from the thread pool, so that it can wait for its subtasks. Only external Dask workers allow this,
+    because a mesh worker serves several users and must not share its credentials.
+    """
+
     try:
-        found = default_client()
+        worker = get_worker()
+    except ValueError:
+        # This includes task processes, which connect with a delegated identity.
+        return None
+    if isinstance(worker.security, MeshSecurity):
+        raise InvalidRequirementError(
+            'A task in a worker thread cannot use the mesh. Decorate it with @mesh.task(executor="process").'
+        )
+    key = worker.get_current_task()
+    if getattr(_thread_state, "key", None) != key:
+        _thread_state.mesh, _thread_state.key = Mesh(get_client(), owned=False), key
+        secede()
+    mesh: Mesh = _thread_state.mesh
+    return mesh
+
+
+def _get_external_client() -> Client | None:
+    """Return Dask's default client, unless it is asynchronous or belongs to the current connection."""
+    try:
+        client = default_client()
     except ValueError:
         return None
-    ours = _current is not None and found is _current._client
-    return None if ours or found.asynchronous else found
+    is_current = _current is not None and client is _current._client
+    return None if is_current or client.asynchronous else client
 
 
-def _say_local(error: Exception) -> None:
-    global _said_local
-    if not _said_local:
-        _said_local = True
-        print(f"No mesh, so this runs on local threads. {error}", file=sys.stderr)
+def _warn_local(error: Exception) -> None:
+    global _warned_local
+    if not _warned_local:
+        _warned_local = True
+        print(f"No mesh is available. Running on local threads. {error}", file=sys.stderr)
 
 
-def _local_client() -> Any:
-    import logging
-
-    from dask.system import CPU_COUNT
-
+def _start_local_client() -> Client:
     return Client(
         processes=False,
         n_workers=1,
@@ -508,58 +562,50 @@ def _local_client() -> Any:
     )
 
 
-def _open_address(address: str, wait: float) -> Any:
+def _connect_to_address(address: str, timeout: float) -> MeshClient:
     try:
-        return _patient(MeshClient(address, timeout=wait))
+        return MeshClient(address, timeout=timeout)
     except (OSError, ValueError) as error:
         raise DriverUnreachableError(
-            f"No Dask scheduler answers at {address} within {wait:g} s ({error}): is it up and the address right?"
+            f"Cannot connect to a Dask scheduler at {address} within {timeout:g} s ({error}). "
+            "Check the address and that the scheduler is running."
         ) from None
 
 
-def _open(identity: Identity, wait: float) -> Any:
-    from computemesh.net.api_client import DriverClient, local_versions
-    from computemesh.security.dask_tls import client_security
-
-    driver = DriverClient(identity, timeout=wait)
-    deadline = time.monotonic() + wait
+def _connect_to_mesh(identity: Identity, timeout: float) -> MeshClient:
+    driver = DriverClient(identity, timeout=timeout)
+    deadline = time.monotonic() + timeout
     status = driver.status()
     while not status.scheduler:
         if time.monotonic() > deadline:
             raise DriverUnreachableError(
-                f"The driver at {identity.driver} is up, but its scheduler does not run yet: try again in a moment"
+                f"The driver at {identity.driver} has not started its scheduler yet. Try again shortly."
             )
         time.sleep(0.1)
         status = driver.status()
-    ours = local_versions()
+    local = local_versions()
     for name in ("python", "distributed"):
-        theirs = getattr(status.versions, name)
-        if theirs != getattr(ours, name):
+        remote = getattr(status.versions, name)
+        if remote != getattr(local, name):
             remedy = (
-                f"Use a Python {theirs} kernel"
+                f"Use a Python {remote} kernel"
                 if name == "python"
-                else f"Run `pip install {name}=={theirs}` and restart the kernel"
+                else f"Run `pip install {name}=={remote}` and restart the kernel"
             )
             raise RequestRejectedError(
-                f"This notebook has {name} {getattr(ours, name)}, but the mesh at {identity.driver} has {theirs}. "
+                f"This notebook has {name} {getattr(local, name)}, but the mesh at {identity.driver} has {remote}. "
                 f"The versions must match. {remedy}."
             )
     try:
         security = client_security(driver.identity, status)
-        return _patient(MeshClient(status.scheduler, identity=identity, security=security, timeout=wait))
+        return MeshClient(status.scheduler, identity=identity, security=security, timeout=timeout)
     except OSError as error:
         raise DriverUnreachableError(
-            f"The driver at {identity.driver} answers, but its scheduler at {status.scheduler} does not within "
-            f"{wait:g} s ({error}): does a firewall block the port?"
+            f"The driver at {identity.driver} is reachable, but its scheduler at {status.scheduler} did not respond "
+            f"within {timeout:g} s ({error}). Check whether a firewall blocks the port."
         ) from None
 
 
-def _closed(client: Any) -> None:
-    with suppress(OSError, TimeoutError):
+def _close_stale_client(client: Client) -> None:
+    with log_and_suppress(OSError):
         client.close(timeout=2)
-
-
-def _patient(client: Any) -> Any:
-    # The first connection fails fast; a scheduler that is being restarted deserves more time.
-    dask_compat.set_reconnect_timeout(client, RECONNECT_SECONDS)
-    return client

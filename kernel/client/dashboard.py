@@ -12,44 +12,20 @@ from computemesh.exceptions import DriverError
 from computemesh.net.address import driver_url
 from computemesh.net.api_client import DriverClient
 from computemesh.security.credentials import Identity
+from computemesh.utils.errors import log_and_suppress
 
 
 def dashboard_url(identity: Identity) -> str:
-    """Return the dashboard's URL, which contains no secret.
-
-    Parameters
-    ----------
-    identity : Identity
-        The logged-in user.
-
-    Returns
-    -------
-    str
-        The URL that the driver advertises, or the default URL if the driver does not answer.
-    """
-    try:
+    """Return the dashboard's URL, which contains no secret. Use the default URL if the driver is unreachable."""
+    with log_and_suppress(DriverError, OSError):  # OSError: a closed `LocalMesh` has removed the certificate.
         return str(DriverClient(identity, timeout=2).get("/v1/browser")["address"])
-    except (DriverError, OSError):  # OSError: a closed `LocalMesh` has removed the certificate.
-        return f"{driver_url(identity.driver)}/ui/"
+    return f"{driver_url(identity.driver)}/ui/"
 
 
 def sign_in_url(identity: Identity) -> str:
-    """Return a dashboard URL that signs one browser in, once and within ten minutes.
+    """Return a new dashboard URL that signs one browser in, once and within ten minutes.
 
-    Parameters
-    ----------
-    identity : Identity
-        The logged-in user. A task's delegated identity gets `dashboard_url`, because task output is logged on nodes.
-
-    Returns
-    -------
-    str
-        A new URL for each call.
-
-    Raises
-    ------
-    DriverError
-        If the driver is unreachable or rejects the identity.
+    A task's delegated identity gets the plain URL, because task output is logged on nodes.
     """
     if identity.delegated:
         return dashboard_url(identity)
@@ -57,24 +33,7 @@ def sign_in_url(identity: Identity) -> str:
 
 
 def client_html(user: str, status: str, url: str, info: Mapping[str, Any]) -> str:
-    """Render the summary of a client.
-
-    Parameters
-    ----------
-    user : str
-        The user's name.
-    status : str
-        The client's status, such as ``"running"``.
-    url : str
-        The dashboard's URL. Notebooks save it, so it must not contain a secret.
-    info : Mapping
-        The result of ``Client.scheduler_info``, or an empty mapping if the client is not connected.
-
-    Returns
-    -------
-    str
-        An HTML table.
-    """
+    """Render a client and its ``scheduler_info`` as a table. Notebooks save `url`, so it must not contain a secret."""
     rows = {"User": escape(user), "Status": escape(status)}
     if info:
         rows["Scheduler"] = escape(info["address"])

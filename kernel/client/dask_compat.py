@@ -1,8 +1,8 @@
-"""Access to private members of Dask's client. `MeshClient` and `MeshFuture` also override private methods."""
+"""Private and untyped members of Dask's client. `MeshClient` and `MeshFuture` also override private methods."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from distributed import Client
@@ -27,3 +27,17 @@ def inherit_default_config(old: Client, new: Client) -> None:
     """Make closing `new` restore the Dask configuration from before `old`, which is closed first."""
     if hasattr(old, "_set_config") and hasattr(new, "_set_config"):
         old._set_config, new._set_config = new._set_config, old._set_config
+
+
+def call_scheduler(client: Client, operation: str, /, **kwargs: object) -> Any:
+    """Call an RPC handler of the scheduler and wait for its response."""
+
+    async def call() -> object:
+        return await getattr(client.scheduler, operation)(**kwargs)
+
+    return client.sync(call)
+
+
+def get_scheduler_address(client: Client) -> str:
+    """Return the scheduler's address, or ``closed`` for a closed client."""
+    return str(client.scheduler.address) if client.scheduler else "closed"

@@ -1,24 +1,205 @@
-"""``@mesh.task``: says what a function asks of the node that runs it, and leaves an ordinary function behind."""
+"""The ``@mesh.task`` decorator. Decorating a function does not import ``distributed``."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+import inspect
+from collections.abc import Callable, Coroutine, Generator, Iterable, Mapping
+from functools import partial
 from types import FunctionType
-from typing import Any
+from typing import TYPE_CHECKING, Any, Literal, ParamSpec, Protocol, Self, TypeVar, Unpack, cast, overload
 
 from computemesh.exceptions import InvalidRequirementError
-from computemesh.models.requirements import REQUIREMENT_FIELDS
-from computemesh.models.task_options import OPTION_FIELDS, parse_task_options
+from computemesh.kernel.client.options import (
+    MapKeywords,
+    SubmitKeywords,
+    TaskKeywords,
+    get_options,
+    set_options,
+    split_keywords,
+    validate_options,
+)
 
-OPTION_NAMES = frozenset({*REQUIREMENT_FIELDS, *OPTION_FIELDS, "priority"})
-ATTRIBUTE = "__mesh__"
-"""Where a decorated function carries what it asks; the scheduler plugin reads it there."""
-PRIORITY = "__mesh_priority__"
-"""Where it carries its priority, which is Dask's business and not the plugin's."""
+if TYPE_CHECKING:
+    from computemesh.kernel.client.futures import MeshFuture
+
+P = ParamSpec("P")
+T = TypeVar("T")
+Return_co = TypeVar("Return_co", covariant=True)
 
 
+class Task(Protocol[P, Return_co, T]):
+    """A function decorated with `task`.
+
+    It remains an ordinary function, with these methods added as attributes. The type arguments are its parameters, its
+    return type and its result on the mesh. The last two differ only for coroutines and generators.
+
+    Examples
+    --------
+    >>> @mesh.task(cpu=2)
+    ... def square(x):
+    ...     return x * x
+    >>> square(3)
+    9
+    """
+
+    __name__: str
+
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> Return_co:
+        """Call the function in this process."""
+
+    @overload
+    def __get__(self, instance: None, owner: type | None = None, /) -> Self: ...
+    @overload
+    def __get__(self, instance: object, owner: type | None = None, /) -> Callable[..., Return_co]: ...
+
+    @overload
+    def submit(self, /, *args: P.args, **kwargs: P.kwargs) -> MeshFuture[T]: ...
+    @overload
+    def submit(self, /, *args: object, **kwargs: Unpack[SubmitKeywords]) -> MeshFuture[T]: ...
+    @overload
+    def submit(self, /, *args: object, **kwargs: object) -> MeshFuture[T]: ...
+    def submit(self, /, *args: object, **kwargs: object) -> MeshFuture[Any]:
+        """Run the function once on the mesh.
+
+        Parameters
+        ----------
+        *args, **kwargs
+            Arguments and options, as for `computemesh.submit`.
+
+        Returns
+        -------
+        MeshFuture
+
+        Raises
+        ------
+        TypeError
+            If the arguments do not match the function's signature.
+
+        Examples
+        --------
+        >>> square.submit(3).result()  # doctest: +SKIP
+        9
+        """
+        from computemesh.kernel.client.submit import submit
+
+        _check_arguments(self, args, split_keywords(self, kwargs, SubmitKeywords.__optional_keys__)[1])
+        return submit(self, *args, **kwargs)
+
+    @overload
+    def map(self, /, *iterables: Iterable[object], **kwargs: Unpack[MapKeywords]) -> list[MeshFuture[T]]: ...
+    @overload
+    def map(self, /, *iterables: Iterable[object], **kwargs: object) -> list[MeshFuture[T]]: ...
+    def map(self, /, *iterables: Iterable[object], **kwargs: object) -> list[MeshFuture[Any]]:
+        """Run the function on the mesh for each item.
+
+        Parameters
+        ----------
+        *iterables, **kwargs
+            Arguments and options, as for `computemesh.map`.
+
+        Returns
+        -------
+        list of MeshFuture
+
+        Examples
+        --------
+        >>> mesh.gather(square.map(range(4)))  # doctest: +SKIP
+        [0, 1, 4, 9]
+        """
+        from computemesh.kernel.client import submit
+
+        return submit.map(self, *iterables, **kwargs)
+
+    def local(self, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        """Run the function in this process, with the same serialization as on a node.
+
+        Parameters
+        ----------
+        *args, **kwargs
+            Arguments. The function receives copies of them.
+
+        Returns
+        -------
+        object
+            A copy of the result.
+
+        Raises
+        ------
+        SerializationError
+            If the function, an argument or the result cannot be serialized.
+
+        Examples
+        --------
+        >>> square.local(3)  # doctest: +SKIP
+        9
+        """
+        from computemesh.kernel.remote.call import run_locally
+
+        _check_arguments(self, args, kwargs)
+        return cast(T, run_locally(self, args, kwargs))
+
+    def options(self, /, **options: Unpack[TaskKeywords]) -> Self:
+        """Copy the function and change its options.
+
+        Parameters
+        ----------
+        **options
+            Options of `task`. None removes an option.
+
+        Returns
+        -------
+        Task
+
+        Raises
+        ------
+        InvalidRequirementError
+            If an option is unknown or invalid.
+
+        Examples
+        --------
+        >>> square.options(cpu=None, retries=2).submit(3).result()  # doctest: +SKIP
+        9
+        """
+        merged = {**get_options(self), **options}
+        # Removing an option also removes the options that it implied.
+        needs_process = (
+            options.get("timeout", True) and options.get("checkpoint", True) and options.get("migrate", True)
+        )
+        if not needs_process and "executor" not in options:
+            merged.pop("executor", None)
+        if options.get("quorum", 0) is None and "agree" not in options:
+            merged.pop("agree", None)
+        return cast(Self, _decorate(validate_options(merged), _copy_function(self)))
+
+
+class _TaskMethod(partial[object]):
+    """A method of `Task` that is bound to a function. Unlike a bound method, it can be pickled as an attribute."""
+
+    __doc__ = property(lambda self: self.func.__doc__)
+
+    def __repr__(self) -> str:
+        return f"<{_get_name(self.args[0])}.{self.func.__name__}>"
+
+
+class _TaskDecorator(Protocol):
+    @overload
+    def __call__(self, function: Callable[P, Coroutine[Any, Any, T]], /) -> Task[P, Coroutine[Any, Any, T], T]: ...
+    @overload
+    def __call__(self, function: Callable[P, Generator[T, Any, Any]], /) -> Task[P, Iterable[T], list[T]]: ...
+    @overload
+    def __call__(self, function: Callable[P, T], /) -> Task[P, T, T]: ...
+
+
+@overload
+def task(**options: Unpack[TaskKeywords]) -> _TaskDecorator: ...
+@overload
+def task(function: Callable[P, Coroutine[Any, Any, T]], /) -> Task[P, Coroutine[Any, Any, T], T]: ...
+@overload
+def task(function: Callable[P, Generator[T, Any, Any]], /) -> Task[P, Iterable[T], list[T]]: ...
+@overload
+def task(function: Callable[P, T], /, **options: Unpack[TaskKeywords]) -> Task[P, T, T]: ...
 def task(
-    function: Any = None,
+    function: object = None,
     /,
     *,
     cpu: float | str | None = None,
@@ -32,243 +213,127 @@ def task(
     packages: str | Iterable[str] | None = None,
     replicas: int | None = None,
     quorum: int | None = None,
-    agree: Callable[[Any, Any], Any] | None = None,
+    agree: Callable[[Any, Any], object] | None = None,
     speculation: bool | None = None,
     checkpoint: bool | float | str | None = None,
     migrate: bool | None = None,
     retries: int | None = None,
     timeout: float | str | None = None,
     priority: int | None = None,
-    executor: str | None = None,
-) -> Any:
-    """Say what a function asks of the node that runs it. The function stays an ordinary function.
+    executor: Literal["thread", "process"] | None = None,
+) -> object:
+    """Declare a function's resource requirements and execution options.
 
-    It can be called as before, and works in `mesh.submit`, `mesh.map`, `dask.delayed`, `map_blocks` and
-    `client.submit` alike; wherever it runs as a task of the mesh, its requirements count. It gains ``.submit(…)`` and
-    ``.map(…)``, as `mesh.submit` and `mesh.map`; ``.local(…)``, which runs it here as a node would, so that what
-    cannot travel is refused here already; and ``.options(…)``, a variant that asks for something else.
+    The options apply when the function runs as a task, for example through `submit`, `map`, ``dask.delayed``,
+    ``map_blocks`` or ``Client.submit``. A direct call still runs it in this process.
 
-    Args:
-        function: the function, when the decorator is used without arguments.
-        cpu: cores, such as ``4`` or ``0.5``.
-        ram: memory, such as ``"64GB"`` or ``"24GiB"``.
-        gpu: GPUs; half of one is a counted share.
-        vram: memory of one GPU, such as ``"16GB"``.
-        cuda: the oldest CUDA version that will do, such as ``"12.2"``.
-        network: throughput to the driver, such as ``"1Gbps"``.
-        battery: least charge in percent of a node on battery.
-        pool: the name of a pool that the node must be in.
-        packages: Python packages, such as ``["torch>=2.4"]``.
-        replicas: how many machines run it at once; the first to finish counts, so that losing one costs no time.
-        quorum: how many machines must come to the same result before it counts.
-        agree: the function of two results by which they are the same, such as ``numpy.allclose``, for a `quorum`;
-            without it equal contents are. It runs on a node.
-        speculation: False keeps it from running once more elsewhere when it is late: for tasks with side effects.
-        checkpoint: it goes on when its node leaves or dies. True: from what it keeps itself; go over `mesh.resume` in
-            it, or use `mesh.restore` and `mesh.checkpoint`. A time such as ``"5 min"``, or ``"auto"``: from an image of
-            its whole process, taken that often; any code will do. It then runs in a capsule.
-        migrate: it moves to another node, while it runs, when its own is drained, runs low on battery or is wanted by
-            its owner, and goes on there where it was. It then runs in a capsule.
-        retries: how often to run it again after it raised.
-        timeout: seconds, or ``"10 min"``, after which it is ended; it then runs in a capsule.
-        priority: higher goes first among this user's tasks.
-        executor: ``"process"`` for a process of its own, ``"thread"`` for the worker's threads.
+    Parameters
+    ----------
+    function : callable, optional
+        The function or method to decorate.
+    cpu : float or str, optional
+        Cores to reserve, such as ``4`` or ``0.5``.
+    ram : int or str, optional
+        Memory to reserve, in bytes or with a unit, such as ``"64GB"``.
+    gpu : float or str, optional
+        GPUs to reserve. A fraction reserves a share of one GPU.
+    vram : int or str, optional
+        Memory per GPU, in bytes or with a unit.
+    cuda : float or str, optional
+        Minimum CUDA version, such as ``"12.2"``.
+    network : int or str, optional
+        Minimum throughput to the driver, in bits per second or with a unit, such as ``"1Gbps"``.
+    battery : float or str, optional
+        Minimum charge in percent, for nodes on battery power.
+    pool : str, optional
+        A pool that the node must belong to.
+    packages : str or iterable of str, optional
+        Python packages that the node must have, such as ``["torch>=2.4"]``.
+    replicas : int, default 1
+        Number of nodes that run the task concurrently, up to 16. The first result is used.
+    quorum : int, default 1
+        Number of nodes that must return the same result, up to 16.
+    agree : callable, optional
+        Compares two results for `quorum`, such as ``numpy.allclose``. It runs on a node. By default, the results must
+        have equal contents.
+    speculation : bool, default True
+        Allow a duplicate attempt if the task is slow. Disable this for tasks with side effects.
+    checkpoint : bool, float or str, default False
+        Resume the task if its node leaves or fails. With True, the task saves its own state with `resume` or
+        `checkpoint`. An interval (seconds, ``"5 min"`` or ``"auto"``) takes snapshots of the whole process instead,
+        which needs no code changes.
+    migrate : bool, default False
+        Migrate the running task if its node is drained, runs low on battery or is needed by its owner.
+    retries : int, default 0
+        Number of retries after an exception.
+    timeout : float or str, optional
+        Terminate the task after this time, in seconds or with a unit, such as ``"10 min"``.
+    priority : int, default 0
+        Among one user's tasks, those with higher priority start first.
+    executor : {"thread", "process"}, optional
+        Run in a worker thread or in a separate process. `timeout`, `migrate` and snapshots require a process.
+        `replicas` and `quorum` use one by default.
 
-    Raises:
-        InvalidRequirementError: a value makes no sense, or nothing can be decorated with it; names the value.
+    Returns
+    -------
+    Task or callable
+        `function` with the methods of `Task` added, or a decorator if `function` is omitted.
+
+    Raises
+    ------
+    InvalidRequirementError
+        If an option is invalid or `function` cannot be decorated.
+
+    Examples
+    --------
+    >>> @mesh.task(cpu=1, ram="1GB", retries=2)
+    ... def square(x):
+    ...     return x * x
+    >>> square.submit(3).result()  # doctest: +SKIP
+    9
     """
-    asked = {name: value for name, value in locals().items() if name != "function"}
-    spec = checked(asked)
-
-    def decorate(target: Any) -> Any:
-        bare: Any = target.__func__ if isinstance(target, staticmethod | classmethod) else target
-        if isinstance(bare, type) or not callable(bare):
-            raise InvalidRequirementError(f"@mesh.task decorates functions and methods, not {_named(target)}")
-        try:
-            _mark(bare, spec)
-        except AttributeError:
-            raise InvalidRequirementError(
-                f"@mesh.task cannot mark {_named(target)}: wrap it in a function of your own"
-            ) from None
-        return target
-
-    return decorate if function is None else decorate(function)
+    options = validate_options({name: value for name, value in locals().items() if name != "function"})
+    return partial(_decorate, options) if function is None else _decorate(options, function)
 
 
-def _mark(function: Any, spec: Mapping[str, Any]) -> None:
-    setattr(function, ATTRIBUTE, {name: value for name, value in spec.items() if name != "priority"})
-    if "priority" in spec:
-        setattr(function, PRIORITY, spec["priority"])
-    elif hasattr(function, PRIORITY):
-        delattr(function, PRIORITY)
-    for verb in (Submit, Map, Local, Options):
-        setattr(function, verb.__name__.lower(), verb(function))
-
-
-# ---------------------------------------------------------------- what a decorated function can do
-
-
-class _Verb:
-    """Something that a decorated function can do; called like a method of the function."""
-
-    __slots__ = ("function",)
-
-    def __init__(self, function: Callable[..., Any]) -> None:
-        self.function = function
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return type(self), (self.function,)
-
-    def __repr__(self) -> str:
-        return f"<{_named(self.function)}.{type(self).__name__.lower()}>"
-
-    def _fits(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> None:
-        import inspect
-
-        try:
-            inspect.signature(self.function).bind(*args, **kwargs)
-        except TypeError as error:
-            name = _named(self.function)
-            own = name.rpartition(".")[2]
-            hint = f"; for a method use `mesh.submit(object.{own}, …)`" if "." in name.replace("<locals>.", "") else ""
-            raise TypeError(f"{name}: {error}{hint}") from None
-
-
-class Submit(_Verb):
-    """Run it on the mesh and return a `MeshFuture`; see `mesh.submit`."""
-
-    def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        """Run the function once, on the mesh."""
-        from computemesh.kernel.client.submit import OWN_WORDS, submit
-
-        passed = split_keywords(self.function, kwargs)[1]
-        self._fits(args, {name: value for name, value in passed.items() if name not in OWN_WORDS})
-        return submit(self.function, *args, **kwargs)
-
-
-class Map(_Verb):
-    """Run it once for each item; see `mesh.map`."""
-
-    def __call__(self, *iterables: Iterable[Any], **kwargs: Any) -> Any:
-        """Run the function for each item, on the mesh."""
-        from computemesh.kernel.client.submit import map as map_
-
-        return map_(self.function, *iterables, **kwargs)
-
-
-class Local(_Verb):
-    """Run it here, as a node would."""
-
-    def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        """Run the function on copies of its arguments, as a node does, and return a copy of its result.
-
-        Raises:
-            SerializationError: the function, an argument or the result cannot travel; nothing else is caught.
-        """
-        from computemesh.kernel.remote.call import run_locally
-
-        self._fits(args, kwargs)
-        return run_locally(self.function, args, kwargs)
-
-
-class Options(_Verb):
-    """A variant that asks for something else."""
-
-    def __call__(self, **fields: Any) -> Any:
-        """Return the same function with these fields changed; None takes one away.
-
-        Raises:
-            InvalidRequirementError: a value makes no sense; names it.
-        """
-        original = self.function
-        if not isinstance(original, FunctionType):
-            raise InvalidRequirementError(
-                f"{_named(original)} is no Python function: decorate it anew with other fields"
-            )
-        asked = {**get_options(original), **fields}
-        taken = fields.get("timeout", 0) is None or not (fields.get("checkpoint", True) and fields.get("migrate", True))
-        if taken and "executor" not in fields:
-            # It was asked for on their account.
-            asked.pop("executor", None)
-        if fields.get("quorum", 0) is None and "agree" not in fields:
-            asked.pop("agree", None)
-        spec = checked(asked)
-        variant = FunctionType(
-            original.__code__, original.__globals__, original.__name__, original.__defaults__, original.__closure__
-        )
-        variant.__kwdefaults__ = original.__kwdefaults__
-        variant.__dict__.update(original.__dict__)
-        for name in ("__qualname__", "__doc__", "__module__", "__annotations__"):
-            setattr(variant, name, getattr(original, name))
-        _mark(variant, spec)
-        return variant
-
-
-# ---------------------------------------------------------------- what is asked
-
-
-def get_options(function: Any) -> dict[str, Any]:
-    """Return what ``@mesh.task`` wrote on `function`, through partials and bound methods."""
-    while hasattr(function, "func") and not hasattr(function, ATTRIBUTE):
-        function = function.func
-    found = dict(getattr(function, ATTRIBUTE, None) or {})
-    if hasattr(function, PRIORITY):
-        found["priority"] = getattr(function, PRIORITY)
-    return found
-
-
-def split_keywords(function: Any, kwargs: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Return the keywords that are for the mesh, and those that are for `function`."""
-    own = parameters_of(function)
-    asked = {name: value for name, value in kwargs.items() if name in OPTION_NAMES and name not in own}
-    passed = {name: value for name, value in kwargs.items() if name not in asked}
-    return asked, passed
-
-
-def parameters_of(function: Any) -> frozenset[str]:
-    """Return the names of what `function` takes; none for one that does not say."""
-    import inspect
-
+def _decorate(options: Mapping[str, object], target: object) -> object:
+    function = target.__func__ if isinstance(target, staticmethod | classmethod) else target
+    if isinstance(function, type) or not callable(function):
+        raise InvalidRequirementError(f"@mesh.task expects a function or method, but got {_get_name(target)}.")
     try:
-        return frozenset(inspect.signature(function).parameters)
-    except (TypeError, ValueError):
-        return frozenset()
-
-
-def checked(asked: Mapping[str, Any]) -> dict[str, Any]:
-    """Return what was asked as plain data, in the units that `Requirement` uses; `priority` stays beside it.
-
-    Raises:
-        InvalidRequirementError: a name is unknown or a value makes no sense; names it.
-    """
-    asked = {name: value for name, value in asked.items() if value is not None}
-    if "priority" in asked:
-        _check_priority(asked["priority"])
-    unknown = sorted(set(asked) - OPTION_NAMES)
-    if unknown:
+        set_options(function, options)
+        for name in ("submit", "map", "local", "options"):
+            setattr(function, name, _TaskMethod(getattr(Task, name), function))
+    except AttributeError:
         raise InvalidRequirementError(
-            f"Unknown option {unknown[0]!r}: a task can ask for {', '.join(sorted(OPTION_NAMES))}"
-        )
-    spec = parse_task_options({name: value for name, value in asked.items() if name != "priority"})
-    if spec.timeout and spec.executor == "thread":
+            f"@mesh.task cannot set attributes on {_get_name(target)}. Wrap it in a Python function."
+        ) from None
+    return target
+
+
+def _copy_function(function: object) -> FunctionType:
+    if not isinstance(function, FunctionType):
         raise InvalidRequirementError(
-            f"timeout={asked['timeout']!r} needs executor='process': a thread cannot be ended"
+            f"Cannot copy {_get_name(function)}, which is not a Python function. Apply mesh.task to it again instead."
         )
-    if spec.agree is not None and spec.quorum < 2:
-        raise InvalidRequirementError(
-            f"agree={spec.agree!r} compares the results of several machines: give quorum=2 as well"
-        )
-    found = spec.to_spec()
-    if spec.timeout or (spec.copies > 1 and not spec.executor):
-        # Only a process of its own can be ended in time, or when another was first.
-        found["executor"] = "process"
-    return found | ({"priority": asked["priority"]} if "priority" in asked else {})
+    copy = FunctionType(
+        function.__code__, function.__globals__, function.__name__, function.__defaults__, function.__closure__
+    )
+    copy.__dict__.update(function.__dict__)
+    for name in ("__kwdefaults__", "__qualname__", "__doc__", "__module__", "__annotations__"):
+        setattr(copy, name, getattr(function, name))
+    return copy
 
 
-def _check_priority(value: Any) -> None:
-    if isinstance(value, bool) or not isinstance(value, int):
-        raise InvalidRequirementError(f"priority={value!r} is not usable: give a whole number; higher goes first")
+def _check_arguments(function: Callable[..., object], args: Iterable[object], kwargs: Mapping[str, object]) -> None:
+    try:
+        inspect.signature(function).bind(*args, **kwargs)
+    except TypeError as error:
+        name = _get_name(function)
+        is_method = "." in name.rpartition("<locals>.")[2]
+        hint = f" For a method, use `mesh.submit(object.{name.rpartition('.')[2]}, ...)`." if is_method else ""
+        raise TypeError(f"{name}: {error}.{hint}") from None
 
 
-def _named(target: Any) -> str:
+def _get_name(target: object) -> str:
     return getattr(target, "__qualname__", None) or repr(target)

@@ -1,4 +1,4 @@
-"""Keeps a long-lived kernel's certificate fresh, unattended."""
+"""Automatic certificate renewal for long-running clients."""
 
 from __future__ import annotations
 
@@ -11,47 +11,46 @@ from collections.abc import Callable
 from computemesh.exceptions import DriverError
 from computemesh.security.credentials import Identity
 
-logger = logging.getLogger("computemesh.kernel")
+logger = logging.getLogger(__name__)
 
-CHECK_SECONDS = 600.0
+CHECK_INTERVAL = 600.0
 
 
 class CertificateRenewer:
-    """A daemon thread that renews `identity` when half of its life is over.
+    """A daemon thread that renews a certificate after half of its lifetime. `interval` is in seconds.
 
-    Connections pick the new certificate up by themselves. Several notebooks share one identity: whichever comes
-    first renews it, the others find that it is not due.
+    Connections load the new certificate automatically. If processes share an identity, the first to check renews it.
     """
 
     def __init__(
         self,
         identity: Identity,
         renew: Callable[[Identity], object] | None = None,
-        interval: float = CHECK_SECONDS,
+        interval: float = CHECK_INTERVAL,
         clock: Callable[[], float] = time.time,
     ) -> None:
         self._identity = identity
         self._renew = renew
-        self._every = interval
-        self._now = clock
+        self._interval = interval
+        self._clock = clock
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run, name="computemesh-renewal", daemon=True)
 
     def start(self) -> None:
-        """Start checking."""
+        """Start the thread."""
         self._thread.start()
 
     def stop(self) -> None:
-        """Stop checking; returns at once."""
+        """Stop the thread without waiting for it."""
         self._stop.set()
 
     def check(self) -> None:
-        """Renew if it is time."""
+        """Renew the certificate if it is due."""
         if self._identity.delegated and self._renew is None:
-            # Lent to the task that this process belongs to, which asks again in time.
+            # The task that started this process renews its delegated identity.
             return
         try:
-            if self._identity.renewal_due(self._now()):
+            if self._identity.renewal_due(self._clock()):
                 if self._renew is None:
                     from computemesh.net.api_client import renew
 
@@ -59,10 +58,10 @@ class CertificateRenewer:
                 else:
                     self._renew(self._identity)
         except (DriverError, OSError, ValueError) as error:
-            # The old certificate still counts for the other half of its life; the next check tries again.
-            logger.warning("The mesh certificate could not be renewed yet: %s", error)
+            # The certificate remains valid for the second half of its lifetime.
+            logger.warning("Cannot renew the mesh certificate, will retry: %s", error)
 
     def _run(self) -> None:
-        # Kernels started together should not all ask in the same second.
-        while not self._stop.wait(self._every * random.uniform(0.5, 1.0)):
+        # Jitter spreads out the requests of kernels that started together.
+        while not self._stop.wait(self._interval * random.uniform(0.5, 1.0)):
             self.check()

@@ -1,357 +1,502 @@
-"""The SDK's verbs: ``submit``, ``map`` and their kin send functions to the mesh and wait for what they come to."""
+"""Public functions that submit, collect and inspect tasks on the default connection."""
+
+# ruff: noqa: A001 - `map` shadows the builtin in this module
 
 from __future__ import annotations
 
 import sys
 import uuid
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from dataclasses import dataclass, replace
-from typing import Any
+from collections.abc import Callable, Coroutine, Generator, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, Literal, TypeVar, Unpack, overload
 
-from computemesh.kernel.client.connection import Mesh
-from computemesh.kernel.client.decorator import checked, get_options, parameters_of, split_keywords
-from computemesh.kernel.client.uploads import Paths, Uploads, upload_paths
-from computemesh.kernel.display.reports import Executions, parse_executions
+import dask
+import distributed
+from dask.base import is_dask_collection
+from dask.utils import funcname
+from distributed import Future, futures_of
+
+from computemesh import config
+from computemesh.kernel.client.connection import Mesh, TaskReference, get_mesh
+from computemesh.kernel.client.futures import MeshFuture, as_mesh_future, translate_errors
+from computemesh.kernel.client.jobs import Job, keep, parse_ttl, register_job, validate_job_name
+from computemesh.kernel.client.options import MapKeywords, SubmitKeywords, get_options, split_keywords, validate_options
+from computemesh.kernel.client.upload_cache import Uploader
+from computemesh.kernel.client.uploads import Paths, Uploads, read_uploads
+from computemesh.kernel.display.map_progress import show_progress
+from computemesh.kernel.display.reports import Executions, NodeList, Placement, parse_executions
+from computemesh.kernel.remote.call import get_function_name, pack_arguments, pack_function, run_call
+from computemesh.kernel.serialization.blobs import MIN_SHARED_SIZE, submit_shared
+from computemesh.kernel.serialization.modules import local_modules_by_value
 from computemesh.models.task_options import parse_replica_count, serialize_comparator
 from computemesh.protocol.dask_extensions import MIGRATABLE_EXECUTOR
 
-OWN_WORDS = frozenset({"job", "ttl", "progress"})
-"""Keywords of `submit` and `map` that ask nothing of a node."""
+if TYPE_CHECKING:
+    from computemesh.kernel.magics.handle import MeshJob
+
+T = TypeVar("T")
+K = TypeVar("K")
+FutureT = TypeVar("FutureT", bound=Future[Any])
+OnError = Literal["raise", "skip"]
 
 
-def submit(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    """Run ``function(*args, **kwargs)`` on the mesh and return a `MeshFuture` of its result.
+@overload
+def submit(function: Callable[..., Coroutine[Any, Any, T]], /, *args: object, **kwargs: object) -> MeshFuture[T]: ...
+@overload
+def submit(
+    function: Callable[..., Generator[T, Any, Any]], /, *args: object, **kwargs: object
+) -> MeshFuture[list[T]]: ...
+@overload
+def submit(function: Callable[..., T], /, *args: object, **kwargs: Unpack[SubmitKeywords]) -> MeshFuture[T]: ...
+@overload
+def submit(function: Callable[..., T], /, *args: object, **kwargs: object) -> MeshFuture[T]: ...
+def submit(function: Callable[..., object], /, *args: object, **kwargs: object) -> MeshFuture[Any]:
+    """Run ``function(*args, **kwargs)`` on the mesh.
 
-    Keywords that `task` knows (``cpu=4``, ``ram="8GB"``, ``retries=2`` …) are for the mesh, unless the function has
-    a parameter of that name; they count over those of its ``@mesh.task``. Futures among the arguments arrive as
-    their values; large arguments are sent once.
+    Parameters
+    ----------
+    function : callable
+        The function to run. A coroutine is awaited, and a generator is collected into a list.
+    *args
+        Positional arguments. Futures are replaced by their results. Large arguments are uploaded only once.
+    **kwargs
+        Keyword arguments, and options of `task` that override those of the decorator. If the function has a parameter
+        with the name of an option, including those below, the function receives the value.
 
-    ``job="name"`` keeps the result on the mesh after this notebook has ended, for ``ttl`` (``"7 days"``): pick it up
-    with ``mesh.job("name")``.
+    Returns
+    -------
+    MeshFuture
 
-    Raises:
-        InvalidRequirementError: a value makes no sense; names it.
-        SerializationError: the function or an argument cannot travel; names it.
-        DriverError: the mesh cannot be reached.
+    Other Parameters
+    ----------------
+    job : str, optional
+        Keep the task under this name after this process exits. See `keep`.
+    ttl : float or str, optional
+        How long to keep the named job, in seconds or with a unit. The default is ``notebook.job-ttl``.
+
+    Raises
+    ------
+    InvalidRequirementError
+        If an option is invalid.
+    SerializationError
+        If the function or an argument cannot be serialized.
+    DriverError
+        If the connection is lost and cannot be restored.
+
+    Examples
+    --------
+    >>> mesh.submit(pow, 2, 10, cpu=1, retries=2).result()  # doctest: +SKIP
+    1024
     """
-    own, kwargs = _own_words(function, kwargs, progress=False)
-    asked, passed = split_keywords(function, kwargs)
-    call = Call.of(function, asked)
-    return own.kept(function, call.sent([args], {}, [passed]))[0]
+    options, kwargs = split_keywords(function, kwargs, SubmitKeywords.__optional_keys__)
+    name, ttl = _pop_job_options(options)
+    futures = submit_calls(function, options, [args], call_kwargs=kwargs)
+    _record_job(function, futures, name, ttl)
+    return futures[0]
 
 
-def map(function: Callable[..., Any], /, *iterables: Iterable[Any], **kwargs: Any) -> list[Any]:  # noqa: A001
-    """Run `function` once for each item (for each row of items with several iterables); return the futures in order.
+@overload
+def map(
+    function: Callable[..., Coroutine[Any, Any, T]], /, *iterables: Iterable[object], **kwargs: object
+) -> list[MeshFuture[T]]: ...
+@overload
+def map(
+    function: Callable[..., Generator[T, Any, Any]], /, *iterables: Iterable[object], **kwargs: object
+) -> list[MeshFuture[list[T]]]: ...
+@overload
+def map(
+    function: Callable[..., T], /, *iterables: Iterable[object], **kwargs: Unpack[MapKeywords]
+) -> list[MeshFuture[T]]: ...
+@overload
+def map(function: Callable[..., T], /, *iterables: Iterable[object], **kwargs: object) -> list[MeshFuture[T]]: ...
+def map(function: Callable[..., object], /, *iterables: Iterable[object], **kwargs: object) -> list[MeshFuture[Any]]:
+    """Run a function on the mesh for each item.
 
-    Keywords as in `submit`; those for the function are the same for all items, and sent once. ``progress=True`` shows
-    a live bar and waits until all have ended; failures stay in their futures.
+    Parameters
+    ----------
+    function : callable
+        The function to run.
+    *iterables : iterable
+        One iterable per positional argument. The shortest determines the number of calls.
+    **kwargs
+        Keyword arguments for all calls, and options as for `submit`.
+
+    Returns
+    -------
+    list of MeshFuture
+        One future per item, in order.
+
+    Other Parameters
+    ----------------
+    progress : bool, default False
+        Show a progress bar and wait for all tasks. A task's exception is raised only when its result is requested.
+
+    Raises
+    ------
+    InvalidRequirementError, SerializationError, DriverError
+        See `submit`.
+
+    Examples
+    --------
+    >>> mesh.gather(mesh.map(pow, [2, 3, 4], exp=2))  # doctest: +SKIP
+    [4, 9, 16]
     """
     if not iterables:
-        raise TypeError("mesh.map needs something to go over: mesh.map(function, items)")
-    own, kwargs = _own_words(function, kwargs, progress=True)
-    asked, passed = split_keywords(function, kwargs)
-    call = Call.of(function, asked)
-    futures = own.kept(function, call.sent(list(zip(*iterables, strict=False)), passed, None))
-    if own.progress and futures:
-        from computemesh.kernel.display.map_progress import show_progress
-
-        show_progress(futures, call.name)
+        raise TypeError("mesh.map requires at least one iterable, as in mesh.map(function, items).")
+    options, kwargs = split_keywords(function, kwargs, MapKeywords.__optional_keys__)
+    progress = options.pop("progress", False)
+    name, ttl = _pop_job_options(options)
+    futures = submit_calls(function, options, zip(*iterables, strict=False), shared_kwargs=kwargs)
+    _record_job(function, futures, name, ttl)
+    if progress and futures:
+        show_progress(futures, _get_key_prefix(function))
     return futures
 
 
-def gather(futures: Any, errors: str = "raise") -> Any:
-    """Wait for futures, nested as you like, and return their results in the same shape.
+@overload
+def gather(futures: Future[T], errors: OnError = "raise") -> T: ...
+@overload
+def gather(futures: list[MeshFuture[T]], errors: OnError = "raise") -> list[T]: ...
+@overload
+def gather(futures: Mapping[K, Future[T]], errors: OnError = "raise") -> dict[K, T]: ...
+@overload
+def gather(futures: object, errors: OnError = "raise") -> Any: ...
+def gather(futures: Any, errors: OnError = "raise") -> Any:
+    """Wait for futures and return their results.
 
-    Args:
-        futures: a future, or lists, tuples, sets and dicts of futures; a job gives its own result.
-        errors: ``"raise"``, or ``"skip"`` to leave failed ones out.
+    Parameters
+    ----------
+    futures : Future, collection of Future, or Job
+        Lists, tuples, sets and dicts can be nested.
+    errors : {"raise", "skip"}, default "raise"
+        Raise the exception of a failed task, or omit the task from the results. A job always raises.
+
+    Returns
+    -------
+    object
+        The results, in the same structure as `futures`.
+
+    Raises
+    ------
+    TaskInterruptedError
+        If a task was cancelled or the scheduler was restarted.
+
+    Examples
+    --------
+    >>> mesh.gather({"a": mesh.submit(abs, -1), "b": mesh.map(abs, [-2, -3])})  # doctest: +SKIP
+    {'a': 1, 'b': [2, 3]}
     """
-    from computemesh.kernel.client.connection import get_mesh
-    from computemesh.kernel.client.futures import flat, gather_all
     from computemesh.kernel.magics.handle import is_job
 
     if is_job(futures):
         return futures.result()
-    found = flat(futures)
-    # Their own client knows why they are lost, even while a new one is being opened.
-    return gather_all(found[0].client if found else get_mesh().client, futures, errors)
+    flattened = futures_of(futures)
+    # After a reconnect, only the futures' original client knows why they were lost.
+    client = flattened[0].client if flattened else get_mesh().client
+    with translate_errors(client):
+        return client.gather(futures, errors=errors)
 
 
-def persist(collection: Any, copies: int = 2) -> Any:
-    """Compute a Dask collection on the mesh, and keep each part of it on several machines while you hold it.
+@overload
+def as_completed(futures: Iterable[FutureT], *, with_results: Literal[False] = False) -> Iterator[FutureT]: ...
+@overload
+def as_completed(futures: Iterable[Future[T]], *, with_results: Literal[True]) -> Iterator[tuple[Future[T], T]]: ...
+def as_completed(futures: Iterable[Future[Any]], *, with_results: bool = False) -> Iterator[object]:
+    """Iterate over futures in the order in which they finish.
 
-    When one of them leaves, nothing of it is computed again, and the missing copies are made anew elsewhere.
+    Parameters
+    ----------
+    futures : iterable of Future
+        The futures to wait for.
+    with_results : bool, default False
+        Also fetch each result. A failed task then raises its exception.
 
-    Args:
-        collection: a Dask array, dataframe, bag or delayed value, or several in a list; futures too.
-        copies: on how many machines; where there are fewer, on all.
+    Yields
+    ------
+    Future or tuple
+        Each future, or ``(future, result)`` if `with_results` is true.
 
-    Returns:
-        the same, backed by results on the mesh, as Dask's own `persist`.
-
-    Raises:
-        InvalidRequirementError: `copies` is no such number.
+    Examples
+    --------
+    >>> futures = mesh.map(abs, [-1, -2, -3])  # doctest: +SKIP
+    >>> sum(future.result() for future in mesh.as_completed(futures))  # doctest: +SKIP
+    6
     """
-    from dask.base import is_dask_collection
-
-    from computemesh.kernel.client.connection import get_mesh
-    from computemesh.kernel.client.futures import flat
-
-    copies = parse_replica_count("copies", copies)
-    mesh = get_mesh()
-    several = isinstance(collection, list | tuple) and any(map(is_dask_collection, collection))
-    kept = mesh.client.persist(collection) if several or is_dask_collection(collection) else collection
-    mesh.call_plugin("mesh_set_replicas", keys=[future.key for future in flat(kept)], copies=copies)
-    return kept
+    if pending := list(futures):
+        for future in distributed.as_completed(pending, loop=pending[0].client.loop):
+            yield (future, future.result()) if with_results else future
 
 
-def as_completed(futures: Iterable[Any], *, with_results: bool = False) -> Iterator[Any]:
-    """Yield futures as they finish, or ``(future, result)`` pairs."""
-    import distributed
+def cancel(futures: Future[Any] | Iterable[object] | Job | MeshJob) -> None:
+    """Cancel futures or a job.
 
-    from computemesh.kernel.client.futures import MeshFuture
+    Pending tasks never start. Tasks on the process executor are terminated. Tasks on the thread executor run to
+    completion, and their results are discarded.
 
-    given = list(futures)
-    by_key = {future.key: future for future in given}
-    loop = given[0].client.loop if given else None
-    for future in distributed.as_completed(given, loop=loop) if given else ():
-        own = by_key.get(future.key, future)
-        yield (own, own.result()) if with_results and isinstance(own, MeshFuture) else own
+    Parameters
+    ----------
+    futures : Future, collection of Future, or Job
+        The work to cancel.
 
-
-def cancel(futures: Any) -> None:
-    """Cancel futures, or a job: what waits does not start, what runs in a capsule is ended, in a thread dropped."""
-    from computemesh.kernel.client.connection import get_mesh
-    from computemesh.kernel.client.futures import flat
+    Examples
+    --------
+    >>> future = mesh.submit(time.sleep, 60, executor="process")  # doctest: +SKIP
+    >>> mesh.cancel(future)  # doctest: +SKIP
+    """
     from computemesh.kernel.magics.handle import is_job
 
     if is_job(futures):
         futures.cancel()
-        return
-    get_mesh().client.cancel(list(flat(futures)) or [futures], force=True)
+    else:
+        get_mesh().client.cancel(futures_of(futures) or [futures], force=True)
 
 
-def nodes() -> Any:
-    """Return the mesh's nodes, as a list that shows itself as a table."""
-    from computemesh.kernel.client.connection import get_mesh
+def persist(collection: T, copies: int = 2) -> T:
+    """Compute a Dask collection and replicate its partitions across nodes.
 
+    If a node leaves, lost replicas are restored from the remaining ones.
+
+    Parameters
+    ----------
+    collection : Dask collection, Future, or list of either
+        Data to keep in distributed memory for as long as it is referenced.
+    copies : int, default 2
+        Number of replicas per partition, limited by the number of nodes.
+
+    Returns
+    -------
+    Dask collection, Future, or list
+        An object of the same type, backed by results on the mesh.
+
+    Raises
+    ------
+    InvalidRequirementError
+        If `copies` is not an integer from 1 to 16.
+
+    Examples
+    --------
+    >>> import dask.array as da
+    >>> array = mesh.persist(da.ones(1000, chunks=100), copies=3)  # doctest: +SKIP
+    """
+    copies = parse_replica_count("copies", copies)
+    mesh = get_mesh()
+    items = collection if isinstance(collection, list | tuple) else [collection]
+    persisted: T = mesh.client.persist(collection) if any(is_dask_collection(item) for item in items) else collection
+    mesh.call_plugin("mesh_set_replicas", keys=[future.key for future in futures_of(persisted)], copies=copies)
+    return persisted
+
+
+def upload(paths: Paths, to: str | None = None, *, limit: int | str | None = None) -> Uploads:
+    """Add files to the working directory of all subsequent tasks.
+
+    The files are read immediately, so upload them again after a change. They are available to ``%%mesh`` cells,
+    `submit`, `map`, `Executor` and the joblib backend, but not to ``dask.delayed`` or ``Client.submit``.
+
+    Parameters
+    ----------
+    paths : path-like or iterable of path-like
+        Files or directories. Paths inside the current directory keep their relative path, and others keep only their
+        name. Subdirectories such as ``.git`` and ``__pycache__`` are skipped.
+    to : str, optional
+        Put each path, by its name, into this subdirectory of the task's working directory.
+    limit : int or str, optional
+        Maximum total size, in bytes or with a unit. The default is ``notebook.max-input-size``.
+
+    Returns
+    -------
+    Uploads
+        The uploaded files. `Uploads.forget` removes them.
+
+    Raises
+    ------
+    SerializationError
+        If a file is missing or unreadable, a symbolic link points outside its directory, or `limit` is exceeded.
+
+    Examples
+    --------
+    >>> uploads = mesh.upload("data")  # doctest: +SKIP
+    >>> mesh.submit(os.listdir, "data").result()  # doctest: +SKIP
+    ['prices.csv']
+    """
+    mesh = get_mesh()
+    uploads = read_uploads(paths, to, limit=limit)
+    mesh.uploads = mesh.uploads | uploads
+    return replace(uploads, mesh=mesh)
+
+
+def nodes() -> NodeList:
+    """List the nodes of the mesh.
+
+    Returns
+    -------
+    NodeList
+        A sequence that is indexed by position or node name, and is displayed as a table.
+
+    Raises
+    ------
+    DriverError
+        If the driver is unreachable.
+
+    Examples
+    --------
+    >>> [node.name for node in mesh.nodes() if node.available]  # doctest: +SKIP
+    ['node-1', 'node-2']
+    """
     return get_mesh().nodes()
 
 
-def why(task: Any) -> Any:
-    """Explain where the task of a future or key runs and why there, or why it does not run."""
-    from computemesh.kernel.client.connection import get_mesh
+def why(task: TaskReference) -> Placement:
+    """Explain why a task was placed on its node, or why it is waiting.
 
+    Parameters
+    ----------
+    task : Future, Job or key
+        The task. A job stands for its first task.
+
+    Returns
+    -------
+    Placement
+        The chosen node, the scores of the eligible nodes, and the reasons for excluding the others.
+
+    Raises
+    ------
+    InvalidRequirementError
+        If `task` is a list.
+
+    Examples
+    --------
+    >>> future = mesh.submit(pow, 2, 10, gpu=8)  # doctest: +SKIP
+    >>> sorted(mesh.why(future).excluded)  # doctest: +SKIP
+    ['node-1', 'node-2']
+    """
     return get_mesh().why(task)
 
 
-# ---------------------------------------------------------------- how a call is sent
+def executions(task: TaskReference) -> Executions:
+    """List the attempts of a task, including retries, replicas and migrations.
+
+    Parameters
+    ----------
+    task : Future, Job or key
+        The task. A job stands for its first task.
+
+    Returns
+    -------
+    Executions
+        The node, duration in seconds and outcome of each attempt, oldest first. It is displayed as a table, and is
+        empty if the scheduler has no ComputeMesh plugin.
+
+    Raises
+    ------
+    InvalidRequirementError
+        If `task` is a list.
+
+    Examples
+    --------
+    >>> future = mesh.submit(pow, 2, 10)  # doctest: +SKIP
+    >>> future.result()  # doctest: +SKIP
+    1024
+    >>> [attempt.outcome for attempt in mesh.executions(future)]  # doctest: +SKIP
+    ['succeeded']
+    """
+    mesh = get_mesh()
+    response = mesh.query_task(task, "mesh_task")
+    if response is not None:
+        return parse_executions(response)
+    return Executions((), str(getattr(task, "key", task)), mesh.why(task).message)
 
 
-@dataclass(frozen=True)
-class _OwnWords:
-    """The keywords that are about the submission itself."""
+def submit_calls(
+    function: Callable[..., object],
+    options: Mapping[str, object],
+    rows: Iterable[Sequence[object]],
+    *,
+    shared_kwargs: Mapping[str, object] = {},
+    call_kwargs: Mapping[str, object] = {},
+) -> list[MeshFuture[Any]]:
+    """Submit one task per row of positional arguments.
 
-    job: str | None
-    ttl: Any
-    progress: bool
+    `shared_kwargs` are serialized once, with the function. `call_kwargs` are serialized with each row, so that an
+    object that occurs in both keeps its identity.
+    """
+    defaults = {name: value for name, value in config.get_section("tasks").items() if value}
+    spec = validate_options({**defaults, **get_options(function), **options})
+    mesh = get_mesh()
+    if spec.get("migrate") or not isinstance(spec.get("checkpoint", False), bool):
+        warn_if_cannot_migrate(mesh)
+    uploader, client = Uploader(mesh), mesh.client
+    rows = list(rows)
+    if not rows:
+        return []
+    with local_modules_by_value():
+        shared = pack_function(function, shared_kwargs, uploader, mesh.uploads)
+        calls = [uploader.upload(pack_arguments(function, row, call_kwargs, shared_kwargs, shared)) for row in rows]
 
-    def kept(self, function: Any, futures: list[Any]) -> list[Any]:
-        """Keep the futures under the job's name, if there is one, and make them known to `mesh.jobs`."""
-        from computemesh.kernel.client.jobs import keep, register
-        from computemesh.kernel.remote.call import get_function_name
-
-        title = get_function_name(function)
-        if self.job is not None:
-            keep(futures, self.job, ttl=self.ttl, kind="map" if len(futures) > 1 else "submit", title=title)
-        elif futures:
-            register("map" if len(futures) > 1 else "submit", title, futures)
-        return futures
-
-
-def _own_words(function: Any, kwargs: Mapping[str, Any], *, progress: bool) -> tuple[_OwnWords, dict[str, Any]]:
-    words = OWN_WORDS if progress else OWN_WORDS - {"progress"}
-    mine = words - parameters_of(function)
-    rest = {name: value for name, value in kwargs.items() if name not in mine}
-    found = {name: value for name, value in kwargs.items() if name in mine}
-    job = found.get("job")
-    if job is not None or "ttl" in found:
-        from computemesh.kernel.client.jobs import check_name, seconds_of
-
-        check_name(job)
-        seconds_of(found.get("ttl"))
-    return _OwnWords(job, found.get("ttl"), bool(found.get("progress", False))), rest
-
-
-@dataclass
-class Call:
-    """A function that is about to be sent, with what it asks."""
-
-    function: Callable[..., Any]
-    name: str
-    spec: dict[str, Any]
-    shipment: Any
-    client: Any
-    uploads: Any
-
-    @classmethod
-    def of(cls, function: Callable[..., Any], asked: Mapping[str, Any]) -> Call:
-        """Check what is asked, then connect."""
-        from computemesh import config
-        from computemesh.kernel.client.connection import get_mesh
-        from computemesh.kernel.client.upload_cache import Uploader
-
-        usual = {name: value for name, value in config.get_section("tasks").items() if value}
-        spec = checked({**usual, **get_options(function), **asked})
-        mesh = get_mesh()
-        if spec.get("migrate") or not isinstance(spec.get("checkpoint", False), bool):
-            warn_if_cannot_migrate(mesh)
-        return cls(function, _key_name(function), spec, Uploader(mesh), mesh.client, mesh.uploads)
-
-    def sent(
-        self, rows: Sequence[Sequence[Any]], shared: Mapping[str, Any], own: Sequence[Mapping[str, Any]] | None
-    ) -> list[Any]:
-        """Send one call for each row of arguments; `own` are each call's own keywords."""
-        from computemesh.kernel.client.futures import as_mesh_future
-        from computemesh.kernel.remote.call import pack_arguments, pack_function, run_call
-        from computemesh.kernel.serialization.modules import local_modules_by_value
-
-        if not rows:
-            return []
-        keywords = own or [{}] * len(rows)
-        with local_modules_by_value():
-            function = pack_function(self.function, shared, self.shipment, self.uploads)
-            calls = [
-                self.shipment.upload(pack_arguments(self.function, row, each, shared, function))
-                for row, each in zip(rows, keywords, strict=True)
-            ]
-        run = uuid.uuid4().hex[:16]
-        keys = [
-            f"{self.name}-{run}-{number}" if len(calls) > 1 else f"{self.name}-{run}" for number in range(len(calls))
-        ]
-        # Dask has its own words for these two; the plugin reads the rest.
-        options = {"retries": self.spec.get("retries"), "priority": self.spec.get("priority", 0), "pure": False}
-        data = self._function_data(function, run, len(calls))
-        with _annotated(self.spec):
-            if len(calls) == 1:
-                futures = [
-                    self.client.submit(
-                        run_call, data, list(function.futures), calls[0].data, list(calls[0].futures),
-                        key=keys[0], **options,
-                    )
-                ]  # fmt: skip
-            else:
-                futures = self.client.map(
-                    run_call,
-                    [data] * len(calls),
-                    [list(function.futures)] * len(calls),
-                    [call.data for call in calls],
-                    [list(call.futures) for call in calls],
-                    key=keys,
-                    **options,
-                )
-        return [as_mesh_future(future) for future in futures]
-
-    def _function_data(self, function: Any, run: str, calls: int) -> Any:
-        """Return the packed function, or for many calls of a large one a task whose result it is."""
-        from computemesh.kernel.serialization.blobs import MIN_SHARED_SIZE, submit_shared
-
-        data = function.data
-        if calls == 1 or len(data) < MIN_SHARED_SIZE:
-            return data
-        return submit_shared(self.client, data, f"{self.name}_function-{run}")
+    prefix, token = _get_key_prefix(function), uuid.uuid4().hex[:16]
+    data = shared.data
+    is_shared = len(calls) > 1 and len(data) >= MIN_SHARED_SIZE
+    payload = submit_shared(client, data, f"{prefix}_function-{token}") if is_shared else data
+    arguments = [(payload, list(shared.futures), call.data, list(call.futures)) for call in calls]
+    # Dask implements retries and priority. The scheduler plugin reads the other options from an annotation.
+    dask_options = {"retries": spec.pop("retries", None), "priority": spec.pop("priority", 0), "pure": False}
+    with _annotate(spec):
+        if len(calls) == 1:
+            futures = [client.submit(run_call, *arguments[0], key=f"{prefix}-{token}", **dask_options)]
+        else:
+            keys = [f"{prefix}-{token}-{index}" for index in range(len(calls))]
+            futures = client.map(run_call, *zip(*arguments, strict=True), key=keys, **dask_options)
+    return [as_mesh_future(future) for future in futures]
 
 
-def _key_name(function: Any) -> str:
-    """Return how Dask and its dashboard call the tasks of `function`."""
-    from dask.utils import funcname
-
-    name = str(funcname(function))
-    # Dask takes what stands before the first hyphen for the tasks' common name.
-    return name.replace("-", "_") if name.isprintable() and len(name) < 80 else "task"
-
-
-@contextmanager
-def _annotated(spec: Mapping[str, Any]) -> Iterator[None]:
-    import dask
-
-    from computemesh.kernel.serialization.modules import local_modules_by_value
-
-    # Dask has its own words for these two; the plugin reads the rest.
-    rest = {name: value for name, value in spec.items() if name not in {"retries", "priority"}}
-    if not rest:
-        yield
-        return
-    if "agree" in rest:
-        with local_modules_by_value():
-            rest["agree"] = serialize_comparator(rest["agree"])
-    with dask.annotate(mesh=rest):
-        yield
-
-
-# Says it when tasks that are to move or to be saved while they run cannot: they run all the same, where they begin.
-
-
-def migration_warning(places: list[dict[str, Any]] | None) -> str:
-    """Return in one line why no running task can leave its node, from what is said of workers; else empty."""
-    able = [str(place["node"]) for place in places or () if MIGRATABLE_EXECUTOR in place.get("executors", ())]
-    if len(able) > 1:
+def migration_warning(workers: Iterable[Mapping[str, Any]] | None) -> str:
+    """Return a warning if fewer than two workers support migration, or else an empty string."""
+    capable = [worker["node"] for worker in workers or () if MIGRATABLE_EXECUTOR in worker.get("executors", ())]
+    if len(capable) > 1:
         return ""
-    only = f"only {able[0]} can" if able else "no node can"
+    subject = f"only {capable[0]}" if capable else "no node"
     return (
-        f"Running tasks stay where they begin, and are saved nowhere else: {only} carry them at the moment "
-        "(`mesh doctor` on a node says why)"
+        f"Tasks cannot be migrated or restored on another node, because {subject} supports migration. "
+        "Run `mesh doctor` on a node for details."
     )
 
 
 def warn_if_cannot_migrate(mesh: Mesh) -> None:
-    """Tell the user once if what is to move, or to outlive its node, cannot."""
-    if not mesh.warned_no_migration and (
-        why := migration_warning(None if mesh.local else mesh.call_plugin("mesh_nodes"))
-    ):
+    """Print `migration_warning` at most once per connection."""
+    if mesh.warned_no_migration:
+        return
+    if warning := migration_warning(None if mesh.local else mesh.call_plugin("mesh_nodes")):
         mesh.warned_no_migration = True
-        print(why, file=sys.stderr)
+        print(warning, file=sys.stderr)
 
 
-def executions(task: Any) -> Executions:
-    """Return all executions of the task of a future, job or key: where, for how long, and how each ended.
-
-    Raises:
-        InvalidRequirementError: it is a list of several.
-        DriverError: the mesh cannot be reached.
-    """
-    from computemesh.kernel.client.connection import get_mesh
-
-    mesh = get_mesh()
-    answer = mesh.query_task(task, "mesh_task")
-    if answer is not None:
-        return parse_executions(answer)
-    return Executions((), str(getattr(task, "key", task)), mesh.why(task).message)
+def _pop_job_options(options: dict[str, Any]) -> tuple[str | None, float | None]:
+    """Remove and validate the job's name and TTL, so that a mistake is reported before tasks start."""
+    name = options.pop("job", None)
+    if name is None and "ttl" not in options:
+        return None, None
+    validate_job_name(name)
+    return name, parse_ttl(options.pop("ttl", None))
 
 
-def upload(paths: Paths, to: str | None = None, *, limit: int | str | None = None) -> Uploads:
-    """Send files and folders along with everything that runs on the mesh from now on.
+def _record_job(
+    function: Callable[..., object], futures: list[MeshFuture[Any]], name: str | None, ttl: float | None
+) -> None:
+    kind, title = "map" if len(futures) > 1 else "submit", get_function_name(function)
+    if name is not None:
+        keep(futures, name, ttl=ttl, kind=kind, title=title)
+    elif futures:
+        register_job(kind, title, futures)
 
-    On a node they lie in the run's working directory, under the path they have here relative to the notebook's
-    folder, so that ``open("data/x.csv")`` works there as here. They are taken as they are now: upload again after a
-    change; only what changed is sent. Cells, `mesh.submit`, `mesh.map`, `mesh.Executor` and joblib's backend have
-    them; plain `dask.delayed` and `client.submit` do not.
 
-    Args:
-        paths: a file or folder, or several; in a folder ``.git``, ``__pycache__`` and their like stay here.
-        to: a folder on the node to put them in, by their own names.
-        limit: bytes in all that may go, such as ``"2GB"`` (``notebook.max-input-size``).
+def _get_key_prefix(function: object) -> str:
+    name = str(funcname(function))
+    # Dask groups tasks by the text before the first hyphen.
+    return name.replace("-", "_") if name.isprintable() and len(name) < 80 else "task"
 
-    Returns:
-        What was uploaded; ``.forget()`` ends it.
 
-    Raises:
-        SerializationError: a path does not exist, leads out of its folder, is no file or folder, or all is too big; names it.
-    """
-    from computemesh.kernel.client.connection import get_mesh
-
-    mesh = get_mesh()
-    found = replace(upload_paths(mesh, paths, to, limit=limit), mesh=mesh)
-    mesh.uploads = mesh.uploads.merge(found) if mesh.uploads else replace(found, mesh=None)
-    return found
+def _annotate(spec: dict[str, Any]) -> AbstractContextManager[object]:
+    if "agree" in spec:
+        with local_modules_by_value():
+            spec = spec | {"agree": serialize_comparator(spec["agree"])}
+    return dask.annotate(mesh=spec) if spec else nullcontext()

@@ -1,4 +1,4 @@
-"""``mesh.Executor``: the mesh in the shape of `concurrent.futures`, for code that takes an executor."""
+"""A `concurrent.futures` executor that runs calls on the mesh."""
 
 from __future__ import annotations
 
@@ -7,124 +7,182 @@ import itertools
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any
+from typing import Any, TypeVar, Unpack
 
-from computemesh.kernel.client.decorator import checked
+from computemesh.kernel.client.futures import MeshFuture
+from computemesh.kernel.client.options import TaskKeywords, validate_options
+from computemesh.kernel.client.submit import submit_calls
+
+T = TypeVar("T")
 
 
 class Executor(concurrent.futures.Executor):
-    """Runs calls on the mesh; its futures are those of `concurrent.futures`, for its `wait` and `as_completed`.
+    """A `concurrent.futures.Executor` that runs calls on the mesh.
 
-    Futures that it has returned may be arguments of further calls and arrive there as their results, without coming
-    here. A future can be cancelled until it is done: what waits does not start, what runs in a capsule is ended.
+    Its futures work with `concurrent.futures.wait` and `concurrent.futures.as_completed`. They can be cancelled until
+    they are done, with the same effect as `computemesh.cancel`.
 
-    Args:
-        fields: what each call asks of its node, as in `mesh.task`: ``mesh.Executor(cpu=2, retries=1)``.
+    Parameters
+    ----------
+    **options
+        Options of `task`, which apply to every call.
 
-    Raises:
-        InvalidRequirementError: a field makes no sense; names it.
+    Raises
+    ------
+    InvalidRequirementError
+        If an option is unknown or invalid.
+
+    Examples
+    --------
+    >>> with mesh.Executor(cpu=1, retries=1) as executor:  # doctest: +SKIP
+    ...     list(executor.map(abs, [-1, -2]))
+    [1, 2]
     """
 
-    def __init__(self, **fields: Any) -> None:
-        self._fields = checked(fields)
+    def __init__(self, **options: Unpack[TaskKeywords]) -> None:
+        self._options = validate_options(options)
         self._lock = threading.Lock()
-        self._open: dict[concurrent.futures.Future[Any], Any] = {}
+        self._pending: dict[concurrent.futures.Future[Any], MeshFuture[Any]] = {}
         self._closed = False
 
-    def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> concurrent.futures.Future[Any]:
+    def submit(self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> concurrent.futures.Future[T]:
         """Run ``fn(*args, **kwargs)`` on the mesh.
 
-        Raises:
-            RuntimeError: the executor has been shut down.
-            SerializationError: the function or an argument cannot travel; names it.
-        """
-        from computemesh.kernel.client.submit import Call
+        Parameters
+        ----------
+        fn : callable
+            The function to run.
+        *args, **kwargs
+            Arguments of `fn`. Futures of this executor are replaced by their results on the node.
 
+        Returns
+        -------
+        concurrent.futures.Future
+
+        Raises
+        ------
+        RuntimeError
+            If the executor has been shut down.
+        SerializationError
+            If the function or an argument cannot be serialized.
+
+        Examples
+        --------
+        >>> mesh.Executor().submit(pow, 2, 10).result()  # doctest: +SKIP
+        1024
+        """
         with self._lock:
             if self._closed:
-                raise RuntimeError("This mesh.Executor has been shut down: make a new one")
-            own_args = [self._on_mesh(each) for each in args]
-            own_kwargs = {name: self._on_mesh(each) for name, each in kwargs.items()}
-        on_mesh = Call.of(fn, self._fields).sent([own_args], {}, [own_kwargs])[0]
-        future: concurrent.futures.Future[Any] = concurrent.futures.Future()
-        future.mesh_future = on_mesh  # type: ignore[attr-defined]
+                raise RuntimeError("This mesh.Executor has been shut down. Create a new one.")
+        row = [_unwrap_future(value) for value in args]
+        kwargs = {name: _unwrap_future(value) for name, value in kwargs.items()}
+        (remote,) = submit_calls(fn, self._options, [row], call_kwargs=kwargs)
+        future: concurrent.futures.Future[T] = concurrent.futures.Future()
+        future.mesh_future = remote  # type: ignore[attr-defined]
         with self._lock:
-            self._open[future] = on_mesh
-        future.add_done_callback(self._ended)
-        on_mesh.add_done_callback(lambda done: _settle(future, done))
+            self._pending[future] = remote
+        future.add_done_callback(self._on_done)
+        remote.add_done_callback(lambda remote: _copy_outcome(future, remote))  # type: ignore[no-untyped-call]
         return future
 
     def map(
-        self, fn: Callable[..., Any], *iterables: Iterable[Any], timeout: float | None = None, chunksize: int = 1
-    ) -> Iterator[Any]:
-        """Run `fn` for each row of items and yield the results in order.
+        self, fn: Callable[..., T], *iterables: Iterable[object], timeout: float | None = None, chunksize: int = 1
+    ) -> Iterator[T]:
+        """Submit a call for each item, and iterate over the results in order.
 
-        Args:
-            fn: the function.
-            iterables: what it is run over; the shortest ends it.
-            timeout: seconds from now until which all results must be there.
-            chunksize: rows that one task of the mesh runs; larger is faster for very short calls.
+        Parameters
+        ----------
+        fn : callable
+            The function to run. Only the executor's options apply, not those of a `task` decorator.
+        *iterables : iterable
+            One iterable per positional argument. The shortest determines the number of calls.
+        timeout : float, optional
+            Seconds from this call within which all results must be available.
+        chunksize : int, default 1
+            Calls per task. A larger value reduces the overhead of short calls.
 
-        Raises:
-            TimeoutError: from the iterator, when a result is late; the calls that have not ended are cancelled.
+        Returns
+        -------
+        iterator
+
+        Raises
+        ------
+        TimeoutError
+            During iteration, if `timeout` expires. The remaining calls are cancelled.
+
+        Examples
+        --------
+        >>> list(mesh.Executor().map(pow, [2, 3], [2, 2]))  # doctest: +SKIP
+        [4, 9]
         """
         if chunksize < 1:
-            raise ValueError(f"chunksize={chunksize!r}: give 1 or more")
+            raise ValueError(f"Invalid value chunksize={chunksize!r}. Expected at least 1.")
         rows = list(zip(*iterables, strict=False))
         chunks = [rows[start : start + chunksize] for start in range(0, len(rows), chunksize)]
         deadline = None if timeout is None else time.monotonic() + timeout
-        futures = [self.submit(_run_rows, fn, chunk) for chunk in chunks]
-        return itertools.chain.from_iterable(_in_order(futures, deadline))
+        futures = [self.submit(_run_chunk, fn, chunk) for chunk in chunks]
+        return itertools.chain.from_iterable(_iter_results(futures, deadline))
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
-        """Take no further calls; wait for those that run, or cancel them."""
+        """Stop accepting calls.
+
+        Parameters
+        ----------
+        wait : bool, default True
+            Wait until all calls have finished or are cancelled.
+        cancel_futures : bool, default False
+            Cancel all unfinished calls.
+
+        Examples
+        --------
+        >>> executor = mesh.Executor()
+        >>> executor.shutdown(cancel_futures=True)
+        """
         with self._lock:
             self._closed = True
-            waiting = list(self._open)
+            pending = list(self._pending)
         if cancel_futures:
-            for future in waiting:
+            for future in pending:
                 future.cancel()
         if wait:
-            concurrent.futures.wait(waiting)
+            concurrent.futures.wait(pending)
 
-    def _on_mesh(self, value: Any) -> Any:
-        """Return the mesh's own future for one of this executor's."""
-        if isinstance(value, concurrent.futures.Future):
-            return getattr(value, "mesh_future", value)
-        return value
-
-    def _ended(self, future: concurrent.futures.Future[Any]) -> None:
+    def _on_done(self, future: concurrent.futures.Future[Any]) -> None:
         with self._lock:
-            on_mesh = self._open.pop(future, None)
+            remote = self._pending.pop(future, None)
         if future.cancelled():
-            # Whoever waits for it learns of the cancellation only after this.
+            # This wakes up `wait` and `as_completed`.
             future.set_running_or_notify_cancel()
-            if on_mesh is not None:
-                # In the client's own loop: this may be called from any thread, and must not wait.
-                client = on_mesh.client
-                client.loop.add_callback(client.cancel, [on_mesh], force=True, asynchronous=True)
+            if remote is not None:
+                # This callback can run in any thread and must not block.
+                client = remote.client
+                client.loop.add_callback(client.cancel, [remote], force=True, asynchronous=True)
 
 
-def _settle(future: concurrent.futures.Future[Any], done: Any) -> None:
+def _unwrap_future(value: object) -> object:
+    return getattr(value, "mesh_future", value) if isinstance(value, concurrent.futures.Future) else value
+
+
+def _copy_outcome(future: concurrent.futures.Future[T], remote: MeshFuture[T]) -> None:
     try:
         if future.cancelled() or not future.set_running_or_notify_cancel():
             return
     except concurrent.futures.InvalidStateError:
-        # Cancelled in this moment.
+        # Another thread has just cancelled it.
         return
     try:
-        result = done.result()
-    except BaseException as error:  # it is raised where the result is asked for
+        result = remote.result()
+    except BaseException as error:
         future.set_exception(error)
     else:
         future.set_result(result)
 
 
-def _run_rows(fn: Callable[..., Any], rows: list[tuple[Any, ...]]) -> list[Any]:
+def _run_chunk(fn: Callable[..., T], rows: list[tuple[object, ...]]) -> list[T]:
     return [fn(*row) for row in rows]
 
 
-def _in_order(futures: list[concurrent.futures.Future[list[Any]]], deadline: float | None) -> Iterator[list[Any]]:
+def _iter_results(futures: list[concurrent.futures.Future[T]], deadline: float | None) -> Iterator[T]:
     try:
         for future in futures:
             yield future.result(None if deadline is None else deadline - time.monotonic())

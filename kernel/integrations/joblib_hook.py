@@ -1,4 +1,4 @@
-"""Makes joblib know the backend ``"mesh"``, without importing joblib before the user does."""
+"""Registration of the joblib backend, without importing joblib before the user does."""
 
 from __future__ import annotations
 
@@ -8,22 +8,35 @@ from computemesh.utils.import_hooks import when_imported
 
 
 def register_joblib() -> None:
-    """Make ``joblib.parallel_config(backend="mesh")`` work.
+    """Register the joblib backend ``"mesh"``.
 
-    Needed only where joblib was imported before anything of the mesh was used, or never: the first use of
-    `computemesh` in a process, and ``%load_ext computemesh``, do it by themselves.
+    Using any other part of the API, or ``%load_ext computemesh``, also registers it. The backend accepts the options
+    of `task`. Large arrays are uploaded only once, and nested parallel calls run sequentially.
+
+    Raises
+    ------
+    ModuleNotFoundError
+        If joblib is not installed.
+
+    Examples
+    --------
+    >>> import joblib  # doctest: +SKIP
+    >>> mesh.register_joblib()  # doctest: +SKIP
+    >>> with joblib.parallel_config(backend="mesh", n_jobs=-1, retries=1):  # doctest: +SKIP
+    ...     joblib.Parallel()(joblib.delayed(abs)(x) for x in [-1, -2])
+    [1, 2]
     """
     import joblib
 
-    joblib.register_parallel_backend("mesh", _made)
+    joblib.register_parallel_backend("mesh", _create_backend)
 
 
 def register_when_imported() -> None:
-    """Do as `register_joblib` now if joblib has been imported, else when it is."""
+    """Call `register_joblib` as soon as joblib is imported."""
     when_imported("joblib", register_joblib)
 
 
-def _made(**fields: Any) -> Any:
+def _create_backend(**options: Any) -> object:
     from computemesh.kernel.integrations.joblib import MeshBackend
 
-    return MeshBackend(**fields)
+    return MeshBackend(**options)

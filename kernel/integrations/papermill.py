@@ -1,7 +1,7 @@
-"""``papermill --engine mesh in.ipynb out.ipynb``: the notebook runs on a node, its progress shows here.
+"""The engine for ``papermill --engine mesh``, which executes a notebook on a node.
 
-What papermill does with a notebook (parameters, progress bar, a save after each cell, the exit code) stays
-papermill's own; only the execution happens elsewhere.
+papermill still handles parameters, progress, saving and the exit code. It imports this module at every start, so the
+rest of ComputeMesh is imported only when the engine is used.
 """
 
 from __future__ import annotations
@@ -11,27 +11,41 @@ import threading
 import uuid
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any, TextIO
 
-from papermill.engines import Engine
+if TYPE_CHECKING:
+    from papermill.engines import NotebookExecutionManager
 
 logger = logging.getLogger("papermill")
 
 STATE_SUFFIX = ".mesh-state"
-"""Added to the output's path: where the kernel's state is kept."""
+"""Appended to the output path to name the checkpoint file."""
+_NBCLIENT_OPTIONS = ("allow_errors", "interrupt_on_timeout", "iopub_timeout", "record_timing", "store_widget_state")
 
 
-class MeshEngine(Engine):
-    """papermill's engine ``mesh``."""
+def __getattr__(name: str) -> object:
+    """Create ``MeshEngine`` on first use.
+
+    Importing papermill loads this module's entry point, so importing the base class at module level would be circular.
+    """
+    if name != "MeshEngine":
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    from papermill.engines import Engine
+
+    return globals().setdefault(name, type(name, (MeshEngineMixin, Engine), {}))
+
+
+class MeshEngineMixin:
+    """The implementation of ``MeshEngine``."""
 
     @classmethod
     def execute_managed_notebook(
         cls,
-        nb_man: Any,
+        nb_man: NotebookExecutionManager,
         kernel_name: str,
         log_output: bool = False,
-        stdout_file: Any = None,
-        stderr_file: Any = None,
+        stdout_file: TextIO | None = None,
+        stderr_file: TextIO | None = None,
         start_timeout: int = 60,
         execution_timeout: int | None = None,
         checkpoint: bool | None = None,
@@ -40,23 +54,33 @@ class MeshEngine(Engine):
         files: Sequence[str] | None = None,
         **kwargs: Any,
     ) -> None:
-        """Run the notebook of `nb_man` on the mesh; called by papermill.
+        """Execute a notebook on the mesh. ``papermill.execute_notebook`` forwards its keyword arguments here.
 
-        Args:
-            nb_man: papermill's manager of the notebook.
-            kernel_name: the kernel to run it with.
-            log_output: write what cells print into papermill's log.
-            stdout_file: where to write it as well.
-            stderr_file: the same for errors.
-            start_timeout: seconds for the kernel to start.
-            execution_timeout: seconds for each cell.
-            checkpoint: keep the kernel's state after cells, so that the notebook goes on where it was when its node
-                or its kernel dies, or this process; as configured (``computemesh.notebook.checkpoint``) when None.
-            watch: called with each message from the node.
-            stop: stops the notebook once it is set.
-            files: files and folders that go along, relative to the current folder; as configured
-                (``computemesh.notebook.files``) when None. The user's own modules go along without being named.
-            kwargs: options of nbclient, as with papermill's own engine.
+        Parameters
+        ----------
+        nb_man : NotebookExecutionManager
+            The notebook and its execution state.
+        kernel_name : str
+            The Jupyter kernel to use.
+        log_output : bool, default False
+            Write cell output to papermill's log.
+        stdout_file, stderr_file : file, optional
+            Additional destinations for cell output.
+        start_timeout : int, default 60
+            Seconds to wait for the kernel to start.
+        execution_timeout : int, optional
+            Time limit per cell, in seconds.
+        checkpoint : bool, optional
+            Save the kernel's state between cells, to resume after the node, the kernel or this process fails. The
+            default is ``notebook.checkpoint``.
+        watch : callable, optional
+            Called with each message from the node.
+        stop : threading.Event, optional
+            Interrupts the notebook when set.
+        files : sequence of str, optional
+            Files and directories to upload, in addition to local modules. The default is ``notebook.files``.
+        **kwargs
+            Options for nbclient.
         """
         import nbformat
 
@@ -65,16 +89,19 @@ class MeshEngine(Engine):
         from computemesh.kernel.display.stream import get_output_topic
         from computemesh.kernel.notebook.files import configured_files, pack_files
         from computemesh.kernel.notebook.job import NotebookJob
-        from computemesh.kernel.notebook.monitor import NotebookMonitor, PapermillRelay
+        from computemesh.kernel.notebook.monitor import NotebookMonitor, PapermillRelay, read_checkpoint
 
         mesh = get_mesh()
-        keeps = config.get("notebook.checkpoint") if checkpoint is None else checkpoint
-        state_file = _state_file(nb_man.output_path) if keeps else None
-        replayed = PapermillRelay(nb_man, log_output, {"stdout": stdout_file, "stderr": stderr_file})
+        use_checkpoints = config.get("notebook.checkpoint") if checkpoint is None else checkpoint
+        state_file = _get_state_file(nb_man.output_path) if use_checkpoints else None
+        relay = PapermillRelay(nb_man, log_output, {"stdout": stdout_file, "stderr": stderr_file})
         if watch is not None:
-            replayed.on_message = watch
-        along = pack_files(mesh, nb_man.nb, configured_files() if files is None else files, Path.cwd())
-        follower = NotebookMonitor(mesh, replayed, state_file, _kept(state_file, nb_man.nb), stop, along)
+            relay.on_message = watch
+        inputs = pack_files(mesh, nb_man.nb, configured_files() if files is None else files, Path.cwd())
+        saved = read_checkpoint(state_file, nb_man.nb) if state_file is not None else None
+        if saved is not None:
+            logger.warning("Resuming after cell %d from the checkpoint %s", saved.cell, state_file)
+        monitor = NotebookMonitor(mesh, relay, state_file, saved, stop, inputs)
         job = NotebookJob(
             notebook=nbformat.writes(nb_man.nb),
             run=uuid.uuid4().hex[:12],
@@ -84,32 +111,18 @@ class MeshEngine(Engine):
             options={
                 "timeout": execution_timeout or kwargs.get("timeout"),
                 "startup_timeout": start_timeout,
-                **{name: kwargs[name] for name in _PASSED if name in kwargs},
+                **{name: kwargs[name] for name in _NBCLIENT_OPTIONS if name in kwargs},
             },
         )
-        title = nb_man.nb.metadata.get("papermill", {}).get("input_path") or "A notebook"
+        title = nb_man.nb.metadata.get("papermill", {}).get("input_path") or "Untitled notebook"
         with use_job_label(make_job_label(job.run, str(title))):
-            follower.run(job)
+            monitor.run(job)
         if state_file is not None:
             state_file.unlink(missing_ok=True)
 
 
-_PASSED = ("allow_errors", "interrupt_on_timeout", "iopub_timeout", "record_timing", "store_widget_state")
-"""nbclient's options that may be given to papermill and mean the same on a node."""
-
-
-def _state_file(output: Any) -> Path | None:
-    """Return where the state is kept: beside the output, which must be a file here for that."""
+def _get_state_file(output: str | Path | None) -> Path | None:
     if not output or "://" in str(output) or str(output) == "-":
-        logger.warning("The notebook's state is kept beside its output, which is no file here: it is not kept")
+        logger.warning("Checkpoints are disabled, because the output notebook is not a local file.")
         return None
     return Path(f"{output}{STATE_SUFFIX}")
-
-
-def _kept(state_file: Path | None, notebook: Any) -> Any:
-    from computemesh.kernel.notebook.monitor import read_checkpoint
-
-    kept = read_checkpoint(state_file, notebook) if state_file is not None else None
-    if kept is not None:
-        logger.warning("The notebook goes on after cell %d, from the state in %s", kept.cell, state_file)
-    return kept

@@ -1,60 +1,60 @@
-"""Large contents that travel once: what a node holds of them, and how a run gets its own copy."""
+"""Large task inputs that are transferred to each node only once."""
 
 from __future__ import annotations
 
 import hashlib
 import pickle
-from typing import Any
+from typing import TYPE_CHECKING, SupportsIndex, TypeVar
 
 from computemesh.protocol.dask_extensions import SHARED_INPUT_ANNOTATION
 
+if TYPE_CHECKING:
+    from distributed import Client, Future
+
+T = TypeVar("T")
 MIN_BLOB_SIZE = 1 << 20
-"""Bytes from which a buffer is sent by content, once, rather than inside what uses it."""
+"""Buffers of at least this many bytes are uploaded separately and deduplicated."""
 MIN_SHARED_SIZE = 50_000
-"""What many tasks share is sent to each node once from about here on, rather than with each of them."""
+"""Data of at least this many bytes that several tasks share is submitted once, instead of with each task."""
 
 
 class Blob:
-    """A content as the mesh holds it: a Dask task's result, sent to each node at most once.
-
-    It pickles without being copied (protocol 5, out of band).
-    """
+    """A buffer stored as the result of a Dask task. Pickle protocol 5 serializes it without a copy."""
 
     __slots__ = ("content", "writable")
 
-    def __init__(self, content: Any, writable: bool) -> None:
+    def __init__(self, content: bytes | bytearray | memoryview, writable: bool) -> None:
         self.content = content
         self.writable = writable
 
-    def __reduce_ex__(self, protocol: Any) -> tuple[Any, ...]:
+    def __reduce_ex__(self, protocol: SupportsIndex) -> tuple[object, ...]:
         content = pickle.PickleBuffer(self.content) if int(protocol) >= 5 else bytes(self.content)
         return Blob, (content, self.writable)
 
     def __sizeof__(self) -> int:
-        # Dask weighs a worker's memory by this.
+        # Dask uses this for memory accounting.
         return 100 + memoryview(self.content).nbytes
 
     def __repr__(self) -> str:
         return f"<Blob: {memoryview(self.content).nbytes} bytes>"
 
-    def private_copy(self) -> Any:
-        """Return the content for one run: what it changes in place, no other run may see."""
+    def private_copy(self) -> bytearray | memoryview:
+        """Return a copy or a read-only view, so that tasks cannot see each other's in-place changes."""
         return bytearray(self.content) if self.writable else memoryview(self.content).toreadonly()
 
 
-def as_is(content: Any) -> Any:
-    """Return `content`: as a task of its own it is sent to each node once, and made anew when its node dies."""
-    return content
+def _identity(value: T) -> T:
+    return value
 
 
-def submit_shared(client: Any, data: bytes, key: str) -> Any:
-    """Return the future of `data`, for tasks that share it."""
+def submit_shared(client: Client, data: T, key: str, priority: int = 0) -> Future[T]:
+    """Submit `data` as a task. Unlike scattered data, it can be recomputed after its node fails."""
     import dask
 
     with dask.annotate(mesh={}, **{SHARED_INPUT_ANNOTATION: True}):
-        return client.submit(as_is, data, key=key, pure=False)
+        return client.submit(_identity, data, key=key, pure=False, priority=priority)
 
 
-def hash_content(content: Any) -> str:
-    """Return the name of a content: its SHA-256, which OpenSSL computes faster than memory is copied twice."""
+def hash_content(content: bytes | bytearray | memoryview) -> str:
+    """Return the SHA-256 digest in hexadecimal."""
     return hashlib.sha256(content).hexdigest()

@@ -1,13 +1,15 @@
-"""The sources of the user's own modules, for nodes that run code which imports them.
+"""Support for local modules: the user's own modules, which are not installed on the nodes.
 
-What a cell *uses* of a local module travels by value (`local_modules`). Code that *imports* one needs a module to
-import: its source goes along, with the package that it is part of and the local modules that these import in turn,
-as it is on the disk at that moment. On the node it counts before a module of the same name that is installed there.
+Functions and classes from a local module are pickled by value. If remote code imports a local module, its current
+source is sent in a bundle, with its package and its transitive local imports. On the node, the bundle takes precedence
+over installed modules of the same name.
 """
 
 from __future__ import annotations
 
 import ast
+import atexit
+import dis
 import hashlib
 import importlib
 import importlib.util
@@ -26,291 +28,275 @@ from functools import lru_cache
 from importlib.machinery import PathFinder
 from pathlib import Path
 from types import CodeType, ModuleType
-from typing import Any
+from typing import SupportsIndex
 
 import cloudpickle
 
 from computemesh.exceptions import SerializationError
 from computemesh.placement.filters import format_size
 
-# The user's own modules beside the notebook, which the nodes do not have and which therefore travel by value.
+logger = logging.getLogger(__name__)
+
+MAX_PACKAGE_SIZE = 20_000_000
+"""Bytes per bundled package, including its data files."""
+MAX_BUNDLES = 8
+"""Number of extracted bundles above which a process deletes unused ones."""
+IGNORED_DIRECTORIES = frozenset({"__pycache__", ".git", ".ipynb_checkpoints", "node_modules", ".venv"})
+
+_registry_lock = threading.RLock()
+_registry_depth = 0
+_bundle_lock = threading.Lock()
+_active: dict[str, tuple[str, str]] = {}
+"""The digest and directory of the bundle that provides each top-level module."""
+_directories: dict[str, str] = {}
+"""Extracted bundles by digest."""
 
 
-def _installed_folders() -> tuple[str, ...]:
+def _find_install_prefixes() -> tuple[str, ...]:
     paths = {sysconfig.get_path(name) for name in ("stdlib", "platstdlib", "purelib", "platlib")}
     return tuple(sorted(f"{Path(path).resolve()}{os.sep}" for path in {*paths, sys.prefix, sys.base_prefix} if path))
 
 
-_INSTALLED = _installed_folders()
-_is_local: dict[tuple[str, str], bool] = {}
+_INSTALL_PREFIXES = _find_install_prefixes()
+_is_local_cache: dict[tuple[str, str], bool] = {}
 
 
 def is_local(name: str, file: str) -> bool:
-    """Return whether a module called `name` in `file` is the user's own rather than an installed one."""
+    """Return whether the module `name` in `file` is local rather than installed."""
     if name.partition(".")[0] in {"computemesh", "__main__", "__mp_main__"}:
         return False
     path = str(Path(file).resolve())
-    return not path.startswith(_INSTALLED) and not {"site-packages", "dist-packages"} & set(Path(path).parts)
+    return not path.startswith(_INSTALL_PREFIXES) and not {"site-packages", "dist-packages"} & set(Path(path).parts)
 
 
-def _local_modules() -> list[ModuleType]:
-    found = []
+def _find_local_modules() -> list[ModuleType]:
+    modules = []
     for name, module in list(sys.modules.items()):
         file = getattr(module, "__file__", None)
         if not isinstance(file, str) or not isinstance(module, ModuleType):
             continue
-        known = _is_local.get((name, file))
-        if known is None:
-            known = _is_local[name, file] = is_local(name, file)
-        if known and module.__name__ == name:
-            found.append(module)
-    return found
-
-
-_registering = threading.RLock()
-_depth = 0
+        local = _is_local_cache.get((name, file))
+        if local is None:
+            local = _is_local_cache[name, file] = is_local(name, file)
+        if local and module.__name__ == name:
+            modules.append(module)
+    return modules
 
 
 @contextmanager
 def local_modules_by_value() -> Iterator[None]:
-    """Let cloudpickle send what comes from the user's own modules by value within the block.
+    """Register local modules with cloudpickle for pickling by value.
 
-    Looking for them takes a millisecond: whoever pickles many things does so within one block around all.
+    The scan takes about a millisecond. Nested blocks skip it, so wrap a series of calls in one outer block.
     """
-    global _depth  # cloudpickle's registry is the process's too; the lock is held throughout
-    with _registering:
-        if _depth:
+    global _registry_depth  # cloudpickle's registry is also global.
+    with _registry_lock:
+        if _registry_depth:
             yield
             return
         registered = []
-        already = cloudpickle.list_registry_pickle_by_value()
-        for module in _local_modules():
-            if module.__name__ not in already:
+        preexisting = cloudpickle.list_registry_pickle_by_value()
+        for module in _find_local_modules():
+            if module.__name__ not in preexisting:
                 cloudpickle.register_pickle_by_value(module)
                 registered.append(module)
-        _depth += 1
+        _registry_depth += 1
         try:
             yield
         finally:
-            _depth -= 1
+            _registry_depth -= 1
             for module in registered:
-                # `%autoreload` and re-imports may have put another module in its place.
+                # The registry may have changed, for example after a module was reloaded.
                 if module.__name__ in cloudpickle.list_registry_pickle_by_value():
                     cloudpickle.unregister_pickle_by_value(module)
 
 
-def wrap_graph(graph: Any) -> Any:
-    """Return a Dask graph in a form that pickles what comes from the user's own modules by value.
+def wrap_graph(graph: object) -> object:
+    """Wrap a Dask graph so that local modules are pickled by value.
 
-    Dask's own pickling prefers plain pickle, which would send such functions as names that the nodes do not know.
+    Dask tries plain pickle first, which would send references that the nodes cannot import.
     """
-    return _ByValue(graph) if _local_modules() else graph
+    return _ByValue(graph) if _find_local_modules() else graph
 
 
 class _ByValue:
-    """Something that cloudpickle pickles, even inside a plain pickle; comes back as itself."""
+    """Forces the use of cloudpickle inside a plain pickle. It unpickles as the wrapped value."""
 
-    def __init__(self, value: Any) -> None:
+    def __init__(self, value: object) -> None:
         self._value = value
 
-    def __reduce_ex__(self, protocol: Any) -> tuple[Any, ...]:
+    def __reduce_ex__(self, protocol: SupportsIndex) -> tuple[object, ...]:
         buffers: list[pickle.PickleBuffer] = []
         with local_modules_by_value():
             data = cloudpickle.dumps(self._value, protocol=5, buffer_callback=buffers.append)
-        return _loaded, (data, buffers)
+        return _loads, (data, buffers)
 
 
-def _loaded(data: bytes, buffers: list[Any]) -> Any:
-    return pickle.loads(data, buffers=buffers)  # noqa: S301 - as Dask itself unpickles graphs
-
-
-MAX_PACKAGE_SIZE = 20_000_000
-"""Bytes of one package that go along; data files count."""
-_SKIPPED = frozenset({"__pycache__", ".git", ".ipynb_checkpoints", "node_modules", ".venv"})
-log = logging.getLogger("computemesh.kernel")
+def _loads(data: bytes, buffers: list[pickle.PickleBuffer]) -> object:
+    return pickle.loads(data, buffers=buffers)  # noqa: S301 - the enclosing graph is also a pickle
 
 
 @dataclass(frozen=True, slots=True)
 class ModuleBundle:
-    """Sources of local modules by their paths, relative to an entry of ``sys.path``."""
+    """The files of local modules, as pairs of relative path and contents."""
 
     files: tuple[tuple[str, bytes], ...]
 
     @property
     def data(self) -> bytes:
-        """It as bytes, the same for the same sources."""
+        """The serialized bundle. Equal sources give equal bytes."""
         return pickle.dumps(self.files, protocol=5)
 
 
 def bundle_modules(imports: Iterable[str], search_path: Sequence[Path] = ()) -> ModuleBundle | None:
-    """Return the sources of the local ones among the imported modules, and of what they import; None without any.
+    """Bundle the local modules among `imports` and their transitive imports. Return None if there are none.
 
-    `beside` are folders to search before this process's own path: those of a notebook that is not run here.
-
-    Raises:
-        SerializationError: a package is too big, named.
+    `search_path` takes precedence over ``sys.path``. A package above `MAX_PACKAGE_SIZE` raises `SerializationError`.
     """
-    found: dict[str, bytes] = {}
-    waiting, seen = {name.partition(".")[0] for name in imports}, set[str]()
-    while waiting:
-        name = waiting.pop()
+    files: dict[str, bytes] = {}
+    pending, seen = {name.partition(".")[0] for name in imports}, set[str]()
+    while pending:
+        name = pending.pop()
         seen.add(name)
-        for path, file in _sources(name, search_path):
+        for path, file in _find_sources(name, search_path):
             content = Path(file).read_bytes()
-            found[path] = content
+            files[path] = content
             if path.endswith(".py"):
-                waiting |= {each.partition(".")[0] for each in _imports_in(content)} - seen
-        waiting -= seen
-    return ModuleBundle(tuple(sorted(found.items()))) if found else None
+                pending |= {module.partition(".")[0] for module in _find_source_imports(content)} - seen
+        pending -= seen
+    return ModuleBundle(tuple(sorted(files.items()))) if files else None
 
 
-def _sources(name: str, beside: Sequence[Path]) -> list[tuple[str, str]]:
-    """Return the files of the local top-level module `name`: its path relative to its folder, and where it is."""
+def _find_sources(name: str, search_path: Sequence[Path]) -> list[tuple[str, str]]:
+    """Return the bundle path and the file system path of each file of a top-level module, if it is local."""
     if name in sys.builtin_module_names or name in sys.stdlib_module_names:
         return []
     try:
-        spec = PathFinder.find_spec(name, [*map(str, beside), *sys.path]) if beside else None
+        spec = PathFinder.find_spec(name, [*map(str, search_path), *sys.path]) if search_path else None
         if spec is None:
-            # The file that an import would find now, also when the notebook has not imported it yet.
+            # The client may not have imported the module itself.
             spec = importlib.util.find_spec(name) if name not in sys.modules else sys.modules[name].__spec__
     except (ImportError, ValueError):
+        logger.debug("Cannot locate module %s", name, exc_info=True)
         return []
     if spec is None:
         return []
     if spec.submodule_search_locations:
-        folder = Path(next(iter(spec.submodule_search_locations)))
-        return _package(name, folder) if is_local(name, str(folder / "__init__.py")) else []
+        directory = Path(next(iter(spec.submodule_search_locations)))
+        return _find_package_files(name, directory) if is_local(name, str(directory / "__init__.py")) else []
     if not spec.origin or not spec.origin.endswith(".py") or not is_local(name, spec.origin):
         return []
     return [(f"{name}.py", spec.origin)]
 
 
-def _package(name: str, folder: Path) -> list[tuple[str, str]]:
-    found, total = [], 0
-    for where, folders, files in os.walk(folder):
-        folders[:] = sorted(each for each in folders if each not in _SKIPPED)
-        for each in sorted(files):
-            file = Path(where, each)
+def _find_package_files(name: str, directory: Path) -> list[tuple[str, str]]:
+    files, total = [], 0
+    for parent, subdirectories, filenames in os.walk(directory):
+        subdirectories[:] = sorted(entry for entry in subdirectories if entry not in IGNORED_DIRECTORIES)
+        for entry in sorted(filenames):
+            file = Path(parent, entry)
             if not file.is_file():
                 continue
             total += file.stat().st_size
             if total > MAX_PACKAGE_SIZE:
                 raise SerializationError(
-                    f"The package `{name}` in {folder} is more than {format_size(MAX_PACKAGE_SIZE)} with its data files: "
-                    "keep data elsewhere (`mesh.upload` sends files), or install the package on the nodes"
+                    f"The package `{name}` in {directory} is larger than {format_size(MAX_PACKAGE_SIZE)}. Move its "
+                    "data files elsewhere and send them with `mesh.upload`, or install the package on the nodes."
                 )
-            found.append((f"{name}/{file.relative_to(folder).as_posix()}", str(file)))
-    return found
+            files.append((f"{name}/{file.relative_to(directory).as_posix()}", str(file)))
+    return files
 
 
 @lru_cache(maxsize=1000)
-def _imports_in(source: bytes) -> frozenset[str]:
+def _find_source_imports(source: bytes) -> frozenset[str]:
     try:
-        tree = compile(source, "<module>", "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT, dont_inherit=True)
+        code = compile(source, "<module>", "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT, dont_inherit=True)
     except (SyntaxError, ValueError):
-        # It fails on the node as it would here, when it is imported.
+        # The node reports the error when it imports the module.
         return frozenset()
-    return find_imports(tree)
-
-
-# ---------------------------------------------------------------- on the node
-
-_lock = threading.Lock()
-_active: dict[str, tuple[str, str]] = {}
-"""For each top-level name the bundle's digest and the folder it was imported from."""
-_directories: dict[str, str] = {}
-"""Where each bundle was unpacked, by its digest; a process has few."""
-MAX_BUNDLES = 8
+    return find_imports(code)
 
 
 def activate(data: bytes) -> None:
-    """Let imports in this process find the modules of a bundle, before any of the same name."""
+    """Extract a serialized bundle on a node and put it first on ``sys.path``."""
     digest = hashlib.sha256(data).hexdigest()
     files: tuple[tuple[str, bytes], ...] = pickle.loads(data)  # noqa: S301 - sent by the job's own user
     names = {path.partition("/")[0].removesuffix(".py") for path, _ in files}
-    with _lock:
+    with _bundle_lock:
         if all(_active.get(name, ("", ""))[0] == digest for name in names):
             return
-        folder = _directories.get(digest) or _unpacked(digest, files)
+        directory = _directories.get(digest) or _extract_bundle(digest, files)
         for name in names:
-            _forget_module(name, folder)
-            _active[name] = (digest, folder)
-        sys.path[:] = [folder, *(each for each in sys.path if each != folder and each not in _stale())]
+            _unload_module(name)
+            _active[name] = (digest, directory)
+        unused = set(_directories.values()) - {path for _, path in _active.values()}
+        sys.path[:] = [directory, *(path for path in sys.path if path != directory and path not in unused)]
         importlib.invalidate_caches()
 
 
-def _unpacked(digest: str, files: tuple[tuple[str, bytes], ...]) -> str:
-    folder = Path(tempfile.mkdtemp(prefix="mesh-modules-"))
+def _extract_bundle(digest: str, files: tuple[tuple[str, bytes], ...]) -> str:
+    directory = Path(tempfile.mkdtemp(prefix="mesh-modules-"))
     for path, content in files:
-        target = folder.joinpath(*Path(path).parts)
+        target = directory.joinpath(*Path(path).parts)
         if Path(path).is_absolute() or ".." in Path(path).parts:
-            raise ValueError(f"A module cannot be put at {path!r}")
+            raise ValueError(f"The module path {path!r} is outside the bundle.")
         target.parent.mkdir(parents=True, exist_ok=True)
         target.write_bytes(content)
-    _directories[digest] = str(folder)
-    _remove_old()
-    return str(folder)
+    _directories[digest] = str(directory)
+    _prune_bundles()
+    return str(directory)
 
 
-def _remove_old() -> None:
-    import atexit
-
+def _prune_bundles() -> None:
     if len(_directories) == 1:
-        atexit.register(_remove_all)
-    in_use = {where for _, where in _active.values()}
-    for digest, folder in list(_directories.items())[:-1]:
-        if len(_directories) > MAX_BUNDLES and folder not in in_use:
+        atexit.register(_remove_bundles)
+    in_use = {directory for _, directory in _active.values()}
+    for digest, directory in list(_directories.items())[:-1]:
+        if len(_directories) > MAX_BUNDLES and directory not in in_use:
             shutil.rmtree(_directories.pop(digest), ignore_errors=True)
 
 
-def _remove_all() -> None:
-    for folder in _directories.values():
-        shutil.rmtree(folder, ignore_errors=True)
+def _remove_bundles() -> None:
+    for directory in _directories.values():
+        shutil.rmtree(directory, ignore_errors=True)
 
 
-def _stale() -> set[str]:
-    """Return the folders on ``sys.path`` from which nothing is imported any more."""
-    return set(_directories.values()) - {folder for _, folder in _active.values()}
-
-
-def _forget_module(name: str, folder: str) -> None:
-    """Let `name` be imported anew; what was imported before lives on in what uses it."""
+def _unload_module(name: str) -> None:
+    """Remove a module and its submodules from ``sys.modules``. Existing references to them remain valid."""
     module = sys.modules.get(name)
-    where = str(getattr(module, "__file__", "") or "")
     if module is None:
         return
-    if name not in _active and where:
-        log.warning("Module %s comes from the notebook, not from %s on this node", name, where)
-    for each in [each for each in sys.modules if each == name or each.startswith(f"{name}.")]:
-        del sys.modules[each]
+    if name not in _active and (file := getattr(module, "__file__", None)):
+        logger.warning("Using the client's module %s instead of %s", name, file)
+    for loaded in list(sys.modules):
+        if loaded == name or loaded.startswith(f"{name}."):
+            del sys.modules[loaded]
 
 
 def find_imports(code: CodeType) -> frozenset[str]:
-    """Return the full names of the modules that `code`, and the code inside it, imports absolutely."""
-    import dis
-
-    found: set[str] = set()
-    waiting = [code]
-    while waiting:
-        each = waiting.pop()
-        waiting += [inner for inner in each.co_consts if isinstance(inner, CodeType)]
-        if not has_imports(each):
+    """Return the module names of all absolute imports in `code` and its nested code objects."""
+    imports: set[str] = set()
+    pending = [code]
+    while pending:
+        current = pending.pop()
+        pending += [inner for inner in current.co_consts if isinstance(inner, CodeType)]
+        if not has_imports(current):
             continue
-        steps = list(dis.get_instructions(each))
-        for number, step in enumerate(steps):
-            if step.opname == "IMPORT_NAME" and not _is_relative(steps[:number]):
-                found.add(str(step.argval))
-    return frozenset(found)
+        instructions = list(dis.get_instructions(current))
+        for index, instruction in enumerate(instructions):
+            if instruction.opname == "IMPORT_NAME" and not _is_relative(instructions[:index]):
+                imports.add(str(instruction.argval))
+    return frozenset(imports)
 
 
 def has_imports(code: CodeType) -> bool:
-    import opcode
-
-    # Reading instructions is slow, and few functions import; the code's bytes say at once that one does not.
-    return opcode.opmap["IMPORT_NAME"] in code.co_code[::2]
+    """Return whether `code` itself contains an import. This is much faster than disassembling it."""
+    return dis.opmap["IMPORT_NAME"] in code.co_code[::2]
 
 
-def _is_relative(before: Sequence[Any]) -> bool:
-    """Return whether the import's level, the constant loaded before its list of names, is above 0."""
-    constants = [step.argval for step in before[-2:] if step.opname in {"LOAD_CONST", "LOAD_SMALL_INT"}]
+def _is_relative(preceding: Sequence[dis.Instruction]) -> bool:
+    """Return whether an import's level, which is loaded two instructions earlier, is positive."""
+    constants = [
+        instruction.argval for instruction in preceding[-2:] if instruction.opname in {"LOAD_CONST", "LOAD_SMALL_INT"}
+    ]
     return bool(constants) and isinstance(constants[0], int) and constants[0] > 0

@@ -1,177 +1,78 @@
-"""Turns notebook values into opaque bytes and back, so that neither Dask nor the scheduler ever unpickles them.
+"""Serialization of notebook values to opaque bytes, which the scheduler never unpickles.
 
-Both ends have a *home*: the dictionary of globals in which a cell's functions live, the notebook's own namespace on
-one side and the running cell's on the other. A function that lives in the sender's home comes to live in the
-receiver's, so that it sees and changes the same globals as the code around it, in both directions. Dask futures
-become numbered places that the receiver fills with values.
+Sender and receiver each supply a namespace: the globals of the notebook or of the remote cell. Functions defined in the
+sender's namespace are rebound to the receiver's, so they share globals with the surrounding code. Dask futures are
+replaced by indices into a list of results that the receiver supplies.
 
-Large buffers (arrays, columns of a frame) stay out of the pickle, unread and uncopied, until somebody asks for
-`Packed.data`, or puts futures in their place (`ship_once`).
+Large buffers stay out of band. They are not copied until `Packed.data` is read or an `Uploader` uploads them.
 """
 
 from __future__ import annotations
 
-import functools
 import io
 import marshal
 import pickle
 import sys
-import typing
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass
 from types import BuiltinFunctionType, CellType, CodeType, FunctionType, ModuleType, NoneType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import cloudpickle
 
 from computemesh.kernel.magics.analysis import assigned_globals, referenced_globals
-from computemesh.kernel.serialization.blobs import MIN_BLOB_SIZE, Blob
+from computemesh.kernel.serialization.blobs import MIN_BLOB_SIZE
 from computemesh.kernel.serialization.modules import activate, find_imports, has_imports, local_modules_by_value
+from computemesh.kernel.serialization.wrappers import reduce_wrapper
 
-# Sends what pickle knows only by its name, or not at all: the notebook's functions under ``@cache`` and its kin.
-# What such a wrapper holds may lead back to it, as a recursive function does to its own cache. So each is made empty
-# first and filled afterwards, as pickle does with lists.
+if TYPE_CHECKING:
+    from distributed import Future
 
-
-class _Late:
-    """Stands for a function that is not there yet."""
-
-    def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        return self.function(*args, **kwargs)
-
-    function: Callable[..., Any]
-
-
-def reduced(value: Any) -> tuple[Any, ...] | None:
-    """Return how to make `value` anew, as ``__reduce__`` does; None where pickle's own way will do."""
-    reducer = _REDUCERS.get(type(value))
-    return None if reducer is None else reducer(value)
-
-
-def _known_by_name(value: Any) -> bool:
-    """Return whether a node finds `value` by importing its module."""
-    module = getattr(value, "__module__", None)
-    if not module or module == "__main__" or "<locals>" in getattr(value, "__qualname__", ""):
-        return False
-    parts = module.split(".")
-    by_value = cloudpickle.list_registry_pickle_by_value()
-    return not any(".".join(parts[:count]) in by_value for count in range(1, len(parts) + 1))
-
-
-# ---------------------------------------------------------------- functools.cache, functools.lru_cache
-
-
-def _cache(value: Any) -> tuple[Any, ...] | None:
-    if _known_by_name(value):
-        return None
-    parameters = value.cache_parameters()
-    state = (value.__wrapped__, dict(vars(value)))
-    return _empty_cache, (parameters["maxsize"], parameters["typed"]), state, None, None, _fill_cache
-
-
-def _empty_cache(maxsize: int | None, typed: bool) -> Any:
-    return functools.lru_cache(maxsize, typed)(_Late())
-
-
-def _fill_cache(cache: Any, state: tuple[Any, Mapping[str, Any]]) -> None:
-    function, attributes = state
-    cache.__wrapped__.function = function
-    functools.update_wrapper(cache, function)
-    vars(cache).update(attributes)
-
-
-# ---------------------------------------------------------------- functools.singledispatch
-
-_DISPATCHER: Any = functools.singledispatch(_Late())
-
-
-def _dispatcher(value: Any) -> tuple[Any, ...] | None:
-    if value.__code__ is not _DISPATCHER.__code__ or _known_by_name(value):
-        return None
-    return _empty_dispatcher, (), dict(value.registry), None, None, _fill_dispatcher
-
-
-def _empty_dispatcher() -> Any:
-    return functools.singledispatch(_Late())
-
-
-def _fill_dispatcher(dispatcher: Any, registry: Mapping[type, Callable[..., Any]]) -> None:
-    for kind, function in registry.items():
-        dispatcher.register(kind, function)
-    functools.update_wrapper(dispatcher, registry[object])
-
-
-# ---------------------------------------------------------------- functools.cached_property, typing.NewType
-
-
-def _property(value: Any) -> tuple[Any, ...]:
-    # Python 3.11's holds a lock.
-    return _empty_property, (), {name: each for name, each in vars(value).items() if name != "lock"}
-
-
-def _empty_property() -> Any:
-    return functools.cached_property(_Late())
-
-
-def _new_type(value: Any) -> tuple[Any, ...] | None:
-    if _known_by_name(value):
-        return None
-    return typing.NewType, (value.__name__, value.__supertype__), {"__module__": value.__module__}
-
-
-_REDUCERS: dict[type, Callable[[Any], tuple[Any, ...] | None]] = {
-    type(functools.cache(_Late())): _cache,
-    FunctionType: _dispatcher,
-    functools.cached_property: _property,
-    typing.NewType: _new_type,
-}
-
-
-_home: ContextVar[dict[str, Any] | None] = ContextVar("computemesh_home", default=None)
-_values: ContextVar[Sequence[Any]] = ContextVar("computemesh_values", default=())
-_CONSTANTS = (NoneType, int, float, complex, str, bytes, ModuleType, FunctionType, BuiltinFunctionType, type)
+_namespace: ContextVar[dict[str, Any] | None] = ContextVar("computemesh_namespace", default=None)
+_future_results: ContextVar[Sequence[Any]] = ContextVar("computemesh_values", default=())
+_CONSTANT_TYPES = (NoneType, int, float, complex, str, bytes, ModuleType, FunctionType, BuiltinFunctionType, type)
 
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """One value of several that were packed together: its pickle and the large buffers that it leaves out.
+    """One serialized value: its pickle stream and its out-of-band buffers.
 
-    A number in place of either is the place of a future whose value is that content, as a `Blob`.
+    After an upload, either can be an index into `Packed.futures`. The result of that future is a `Blob`.
     """
 
     name: str
     stream: bytes | int
-    buffers: tuple[Any, ...] = ()
+    buffers: tuple[pickle.PickleBuffer | int, ...] = ()
     standalone: bool = False
-    """Another packer wrote it: it shares nothing with the parts beside it."""
+    """Whether another `Packer` wrote this part, so that it does not share the pickle memo."""
 
     @property
     def size(self) -> int:
-        """Bytes that are still in it, rather than behind futures."""
+        """Size in bytes, excluding uploaded data."""
         stream = 0 if isinstance(self.stream, int) else len(self.stream)
-        sizes: list[int] = [each.raw().nbytes for each in self.buffers if not isinstance(each, int)]
+        sizes: list[int] = [buffer.raw().nbytes for buffer in self.buffers if not isinstance(buffer, int)]
         return stream + sum(sizes)
 
 
 @dataclass(frozen=True, slots=True)
 class Packed:
-    """Values that can travel, with what they need from elsewhere."""
+    """Serialized values and their dependencies."""
 
     parts: tuple[Part, ...]
     required_globals: frozenset[str]
-    """Globals of the sender's home that functions among the values use."""
-    futures: tuple[Any, ...] = ()
-    """Dask futures among the values, in the order of their places."""
+    """Names in the sender's namespace that the serialized functions use."""
+    futures: tuple[Future[Any], ...] = ()
+    """The futures whose results `unpack` needs, in order."""
     variables: bool = False
-    """Whether the parts' names are the notebook's variables, whose former contents the mesh may let go."""
+    """Whether the parts are notebook variables, whose previous uploads can be released."""
     named: bool = False
-    """Whether they come out as a dictionary of their names, rather than as the one value."""
+    """Whether `unpack` returns a dict by part name instead of a single value."""
     imports: frozenset[str] = frozenset()
-    """Top-level modules that code among the values imports."""
-    modules: Any = None
-    """The sources of local modules that go along (`module_sources`)."""
+    """Modules that the serialized code imports."""
+    modules: bytes | int | None = None
+    """A serialized `ModuleBundle`, or its index in `futures`."""
     copied_globals: frozenset[str] = frozenset()
     """Globals used by the functions that were pickled with their own copy of them."""
     mutable_globals: frozenset[str] = frozenset()
@@ -179,31 +80,30 @@ class Packed:
 
     @property
     def data(self) -> bytes:
-        """All of it as bytes that `unpack` reads."""
-        return pickle.dumps(_Outer(self), protocol=5)
+        """The bytes to pass to `unpack`."""
+        return pickle.dumps(_Envelope(self), protocol=5)
 
     @property
     def size(self) -> int:
-        """Bytes that are still in it, rather than behind futures."""
+        """Size in bytes, excluding uploaded data."""
         return sum(part.size for part in self.parts)
 
 
 class Packer:
-    """Packs values one after another, so that what they share stays shared though each has bytes of its own."""
+    """Serializes values into separate parts with one pickle memo, which preserves shared references.
+
+    With `local_modules`, objects from the user's local modules are pickled by value.
+    """
 
     def __init__(self, namespace: dict[str, Any], *, local_modules: bool = False) -> None:
         self._file = io.BytesIO()
         self._buffers: list[pickle.PickleBuffer] = []
-        self._pickler = _HomePickler(self._file, namespace, self._kept_in_band)
+        self._pickler = _NamespacePickler(self._file, namespace, self._keep_in_band)
         self._by_value = local_modules_by_value if local_modules else nullcontext
         self._parts: list[Part] = []
 
-    def add(self, name: str, value: Any) -> Part:
-        """Pack one more value.
-
-        Raises:
-            Exception: whatever pickling raises; the value cannot travel, and the packer is of no further use.
-        """
+    def add(self, name: str, value: object) -> Part:
+        """Serialize a value. Pickling can raise any exception, which leaves the packer unusable."""
         start = self._file.tell()
         self._buffers.clear()
         with self._by_value():
@@ -214,11 +114,11 @@ class Packer:
 
     @property
     def required_globals(self) -> frozenset[str]:
-        """Globals of the home that functions among the values so far use."""
-        return frozenset(self._pickler.needs)
+        """Names in the namespace that the functions added so far use."""
+        return frozenset(self._pickler.required_globals)
 
     def finish(self, *, named: bool) -> Packed:
-        """Return what was added."""
+        """Return all parts and their dependencies."""
         pickler = self._pickler
         imports = frozenset(pickler.imports)
         return Packed(
@@ -231,7 +131,7 @@ class Packer:
             mutable_globals=frozenset(pickler.mutable_globals),
         )
 
-    def _kept_in_band(self, buffer: pickle.PickleBuffer) -> bool:
+    def _keep_in_band(self, buffer: pickle.PickleBuffer) -> bool:
         try:
             large = buffer.raw().nbytes >= MIN_BLOB_SIZE
         except BufferError:
@@ -241,33 +141,27 @@ class Packer:
         return not large
 
 
-def pack(value: Any, namespace: dict[str, Any], *, local_modules: bool = False) -> Packed:
-    """Pickle `value`, whose functions live in `home`.
-
-    `local_modules` sends what comes from modules beside the notebook by value, since the nodes do not have them.
-
-    Raises:
-        Exception: whatever pickling raises; `value` holds something that cannot travel.
-    """
+def pack(value: object, namespace: dict[str, Any], *, local_modules: bool = False) -> Packed:
+    """Serialize a single value with a new `Packer`."""
     packer = Packer(namespace, local_modules=local_modules)
     packer.add("", value)
     return packer.finish(named=False)
 
 
-def unpack(data: bytes, namespace: dict[str, Any], values: Sequence[Any] = ()) -> Any:
-    """Unpickle what `pack` made; functions come to live in `home`, futures become `values`."""
-    home_token, values_token = _home.set(namespace), _values.set(values)
+def unpack(data: bytes, namespace: dict[str, Any], values: Sequence[object] = ()) -> Any:
+    """Deserialize `Packed.data` and bind its functions to `namespace`. `values` are the results of its futures."""
+    namespace_token, values_token = _namespace.set(namespace), _future_results.set(values)
     try:
-        return pickle.loads(data)  # noqa: S301 - ours, and sent by the job's own user
+        return pickle.loads(data)  # noqa: S301 - sent by the job's own user
     finally:
-        _home.reset(home_token)
-        _values.reset(values_token)
+        _namespace.reset(namespace_token)
+        _future_results.reset(values_token)
 
 
-def module_names(values: Mapping[str, Any]) -> dict[str, str]:
-    """Return which of `values` are importable modules, by the module's full name.
+def module_names(values: Mapping[str, object]) -> dict[str, str]:
+    """Map the variables that hold importable modules to the module names.
 
-    They travel as names and are imported anew, so that a module that one side lacks spoils nothing else.
+    The receiver imports each module separately, so that a missing one does not affect other variables.
     """
     return {
         name: value.__name__
@@ -276,94 +170,90 @@ def module_names(values: Mapping[str, Any]) -> dict[str, str]:
     }
 
 
-class _Outer:
-    """The whole of a `Packed`; comes back as its values."""
+class _Envelope:
+    """Wraps a `Packed` and unpickles as its values."""
 
     def __init__(self, packed: Packed) -> None:
         self.packed = packed
 
-    def __reduce__(self) -> tuple[Any, ...]:
+    def __reduce__(self) -> tuple[object, ...]:
         packed = self.packed
         streams = [(part.stream, part.standalone) for part in packed.parts]
         buffers = [buffer for part in packed.parts for buffer in part.buffers]
         names = [part.name for part in packed.parts] if packed.named else None
-        return _unpacked, (names, streams, buffers, packed.modules)
+        return _load_parts, (names, streams, buffers, packed.modules)
 
 
-def _unpacked(names: list[str] | None, streams: list[tuple[Any, bool]], buffers: list[Any], modules: Any) -> Any:
+def _load_parts(
+    names: list[str] | None, streams: list[tuple[bytes | int, bool]], buffers: list[object], modules: bytes | int | None
+) -> object:
     if modules is not None:
-        activate(_content(modules) if isinstance(modules, int) else modules)
-    file = io.BytesIO(b"".join(_content(stream) for stream, alone in streams if not alone))
-    own = _own_buffers(buffers)
-    # One unpickler reads these streams, as one pickler wrote them: values share what they shared.
-    together = pickle.Unpickler(file, buffers=own)  # noqa: S301 - as in `unpack`
+        activate(_resolve_stream(modules))
+    file = io.BytesIO(b"".join(_resolve_stream(stream) for stream, standalone in streams if not standalone))
+    resolved = (_resolve_future(buffer).private_copy() if isinstance(buffer, int) else buffer for buffer in buffers)
+    # Streams that share a pickle memo must be read by one unpickler.
+    unpickler = pickle.Unpickler(file, buffers=resolved)  # noqa: S301 - as in `unpack`
     values = [
-        pickle.loads(_content(stream), buffers=own) if alone else together.load()  # noqa: S301
-        for stream, alone in streams
+        pickle.loads(_resolve_stream(stream), buffers=resolved) if standalone else unpickler.load()  # noqa: S301
+        for stream, standalone in streams
     ]
     return values[0] if names is None else dict(zip(names, values, strict=True))
 
 
-def _own_buffers(buffers: list[Any]) -> Iterator[Any]:
-    for each in buffers:
-        yield _values.get()[each].private_copy() if isinstance(each, int) else each
+def _resolve_stream(stream: bytes | int) -> bytes:
+    return _resolve_future(stream).content if isinstance(stream, int) else stream
 
 
-def _content(stream: Any) -> Any:
-    if not isinstance(stream, int):
-        return stream
-    blob: Blob = _values.get()[stream]
-    return blob.content
-
-
-class _HomePickler(cloudpickle.Pickler):
-    """A cloudpickler that moves functions from home to home and sets Dask futures aside."""
+class _NamespacePickler(cloudpickle.Pickler):
+    """Pickles a namespace's functions without their globals, and collects futures and imports."""
 
     def __init__(
         self, file: io.BytesIO, namespace: dict[str, Any], buffer_callback: Callable[[pickle.PickleBuffer], bool]
     ) -> None:
         super().__init__(file, protocol=5, buffer_callback=buffer_callback)
-        self._own_home = namespace
-        self.needs: set[str] = set()
+        self._namespace = namespace
+        self.required_globals: set[str] = set()
         self.imports: set[str] = set()
-        self.futures: list[Any] = []
+        self.futures: list[Future[Any]] = []
         self.copied_globals: set[str] = set()
         self.mutable_globals: set[str] = set()
 
-    def reducer_override(self, obj: Any) -> Any:
-        anew = reduced(obj)
-        if anew is not None:
-            return anew
+    def reducer_override(self, obj: object) -> object:
+        reduction = reduce_wrapper(obj)
+        if reduction is not None:
+            return reduction
         if type(obj) is FunctionType and has_imports(obj.__code__):
-            # A relative import inside it needs the package that it comes from; an installed one is left out later.
+            # A relative import needs the function's package. Installed packages are filtered out later.
             self.imports.add(str(obj.__module__))
-        if type(obj) is FunctionType and obj.__globals__ is self._own_home:
-            self.needs |= referenced_globals(obj.__code__)
-            return _reduced_function(obj)
+        if type(obj) is FunctionType and obj.__globals__ is self._namespace:
+            self.required_globals |= referenced_globals(obj.__code__)
+            return _reduce_function(obj)
         if type(obj) is CodeType:
             self.imports |= find_imports(obj)
-            # Cloudpickle would drop the file's name, and tracebacks could not show the cell's lines.
+            # cloudpickle would drop the file name, which tracebacks need to show the cell's source.
             return marshal.loads, (marshal.dumps(obj),)
         client_module = sys.modules.get("distributed.client")
         if client_module is not None and isinstance(obj, client_module.Future):
             self.futures.append(obj)
-            return _filled_place, (len(self.futures) - 1,)
+            return _resolve_future, (len(self.futures) - 1,)
         reduction = super().reducer_override(obj)
         if type(obj) is FunctionType and reduction is not NotImplemented:
             used = referenced_globals(obj.__code__)
             self.copied_globals |= used
             self.mutable_globals |= assigned_globals(obj.__code__)
-            self.mutable_globals |= {name for name in used if not isinstance(obj.__globals__.get(name), _CONSTANTS)}
+            self.mutable_globals |= {
+                name for name in used if not isinstance(obj.__globals__.get(name), _CONSTANT_TYPES)
+            }
         return reduction
 
 
-def _filled_place(number: int) -> Any:
-    return _values.get()[number]
+def _resolve_future(index: int) -> Any:
+    return _future_results.get()[index]
 
 
-def _reduced_function(function: FunctionType) -> tuple[Any, ...]:
-    """Reduce `function` to its parts without its globals; the parts follow once it exists, so it may hold itself."""
-    cells = [_cell_content(cell) for cell in function.__closure__ or ()]
+def _reduce_function(function: FunctionType) -> tuple[object, ...]:
+    """Reduce a function without its globals. The state is set after creation, so it can refer to the function."""
+    cells = [_read_cell(cell) for cell in function.__closure__ or ()]
     state = {
         "cells": cells,
         "__defaults__": function.__defaults__,
@@ -372,32 +262,32 @@ def _reduced_function(function: FunctionType) -> tuple[Any, ...]:
         "__qualname__": function.__qualname__,
         "__doc__": function.__doc__,
         "__module__": function.__module__,
-        "__annotations__": _annotations(function),
+        "__annotations__": _get_annotations(function),
     }
     parts = (function.__code__, function.__name__, len(cells))
-    return _new_function, parts, state, None, None, _fill_function
+    return _create_function, parts, state, None, None, _fill_function
 
 
-def _cell_content(cell: CellType) -> tuple[Any, ...]:
+def _read_cell(cell: CellType) -> tuple[object, ...]:
     try:
         return (cell.cell_contents,)
     except ValueError:
         return ()
 
 
-def _annotations(function: FunctionType) -> dict[str, Any]:
+def _get_annotations(function: FunctionType) -> dict[str, Any]:
     try:
         return dict(function.__annotations__)
     except NameError:
-        # Python 3.14 evaluates annotations when asked; one that names nothing is no reason not to run.
+        # Python 3.14 evaluates annotations lazily. An undefined name in one must not fail the task.
         return {}
 
 
-def _new_function(code: CodeType, name: str, cells: int) -> FunctionType:
-    namespace = _home.get()
+def _create_function(code: CodeType, name: str, cell_count: int) -> FunctionType:
+    namespace = _namespace.get()
     if namespace is None:
         namespace = {"__name__": "__main__"}
-    closure = tuple(CellType() for _ in range(cells)) if cells else None
+    closure = tuple(CellType() for _ in range(cell_count)) if cell_count else None
     return FunctionType(code, namespace, name, None, closure)
 
 

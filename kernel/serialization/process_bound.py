@@ -1,16 +1,17 @@
-"""Tells values that only their process can use, and that another process makes as good for itself."""
+"""Detection of objects that are only valid in the process that created them."""
 
 from __future__ import annotations
 
 import socket
 import threading
-from typing import Any
 
-_DATABASES = frozenset(
+_DATABASE_MODULES = frozenset(
     {"sqlite3", "psycopg", "psycopg2", "pymysql", "MySQLdb", "oracledb", "pyodbc", "duckdb", "_duckdb", "redis"}
 )
-_CONNECTIONS = frozenset({"Connection", "Cursor", "DuckDBPyConnection", "Redis", "AsyncConnection", "connection"})
-_LOCKS = (
+_CONNECTION_CLASSES = frozenset(
+    {"Connection", "Cursor", "DuckDBPyConnection", "Redis", "AsyncConnection", "connection"}
+)
+_THREADING_TYPES = (
     type(threading.Lock()),
     type(threading.RLock()),
     threading.Condition,
@@ -21,19 +22,19 @@ _LOCKS = (
 )
 
 
-def is_lock(value: Any) -> bool:
-    """Return whether a value is a lock or a thread."""
-    return isinstance(value, _LOCKS)
+def is_lock(value: object) -> bool:
+    """Return whether a value is a thread or a synchronization primitive."""
+    return isinstance(value, _THREADING_TYPES)
 
 
-def is_connection(value: Any) -> bool:
-    """Return whether a value is a socket or a connection to a database."""
+def is_connection(value: object) -> bool:
+    """Return whether a value is a socket or a database connection."""
     return isinstance(value, socket.socket) or is_database(value)
 
 
-def is_database(value: Any) -> bool:
-    """Return whether a value is a connection to a database."""
-    kind = type(value)
-    if kind.__module__.startswith("sqlalchemy."):
-        return kind.__name__ in {"Engine", "Connection", "Session"}
-    return kind.__module__.partition(".")[0] in _DATABASES and kind.__name__ in _CONNECTIONS
+def is_database(value: object) -> bool:
+    """Return whether a value is a database connection or cursor, without importing its library."""
+    cls = type(value)
+    if cls.__module__.startswith("sqlalchemy."):
+        return cls.__name__ in {"Engine", "Connection", "Session"}
+    return cls.__module__.partition(".")[0] in _DATABASE_MODULES and cls.__name__ in _CONNECTION_CLASSES

@@ -93,6 +93,6 @@ def test_windows_stdlib_is_not_local(monkeypatch):
     monkeypatch.setattr(local_modules, "Path", ResolvedPath)
     monkeypatch.setattr(local_modules, "os", ntpath, raising=False)
     monkeypatch.setattr(local_modules, "sys", SimpleNamespace(prefix=r"C:\venv", base_prefix=r"C:\Python"))
-    monkeypatch.setattr(local_modules, "_INSTALLED", local_modules._installed_folders())
+    monkeypatch.setattr(local_modules, "_INSTALL_PREFIXES", local_modules._find_install_prefixes())
     assert not local_modules.is_local("random", r"C:\Python\Lib\random.py")
     assert local_modules.is_local("model", r"C:\Python projects\model.py")

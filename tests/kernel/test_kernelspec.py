@@ -12,7 +12,7 @@ SPEC = Path(kernel_install.__file__).with_name("kernelspec")
 
 
 def test_the_installed_spec_has_the_pictures(tmp_path, monkeypatch):
-    monkeypatch.setattr(kernel_install, "_kernels_folder", lambda user: tmp_path)
+    monkeypatch.setattr(kernel_install, "_get_kernels_directory", lambda user: tmp_path)
     folder = kernel_install.install_kernelspec(user=True, executable="/usr/bin/some-python")
     spec = json.loads((folder / "kernel.json").read_text())
     assert spec["argv"][0] == "/usr/bin/some-python"

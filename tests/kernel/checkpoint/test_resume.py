@@ -242,7 +242,7 @@ def test_items_in_another_order_are_not_taken_for_those_that_are_done():
         task()
     names.reverse()
     checkpoints.install(Keeper(kept))
-    with pytest.warns(RuntimeWarning, match="another order than before; sort them"):
+    with pytest.warns(RuntimeWarning, match="order of the items has changed; sort them"):
         assert task() == names
 
 
@@ -311,7 +311,7 @@ def test_a_place_where_nothing_could_be_saved_is_refused_everywhere(source):
 
 def test_a_checkpoint_within_such_a_loop_is_refused_everywhere():
     for i in mesh.resume(range(3)):
-        with pytest.raises(TypeError, match="saves the function's variables by itself"):
+        with pytest.raises(TypeError, match="saves variables automatically"):
             mesh.checkpoint(i)
 
 

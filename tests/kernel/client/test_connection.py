@@ -70,9 +70,9 @@ def test_a_restarted_scheduler_fails_open_futures_with_one_clear_error_and_new_w
         futures = mesh.map(time.sleep, [60, 60])
         first.kill()
         first.wait()
-        with pytest.raises(TaskInterruptedError, match="scheduler was restarted at .*submit again"):
+        with pytest.raises(TaskInterruptedError, match="scheduler was restarted at .*Submit the tasks again"):
             futures[0].result(timeout=DEFAULT_TIMEOUT)
-        with pytest.raises(TaskInterruptedError, match="scheduler was restarted at .*submit again"):
+        with pytest.raises(TaskInterruptedError, match="scheduler was restarted at .*Submit the tasks again"):
             mesh.gather(futures)
         with scheduler(port), worker(port):
             assert mesh.submit(pow, 2, 5).result(timeout=60) == 32

@@ -13,7 +13,7 @@ import pytest
 
 import computemesh as mesh
 from computemesh.exceptions import InvalidRequirementError, TaskInterruptedError
-from computemesh.kernel.client.decorator import get_options, split_keywords
+from computemesh.kernel.client.options import get_options, split_keywords
 from computemesh.kernel.remote.call import FUNCTION_KEY, pack_arguments, run_locally
 from computemesh.kernel.serialization.pickler import pack
 from computemesh.models.task_options import parse_task_options
@@ -74,7 +74,7 @@ def test_the_function_stays_an_ordinary_function():
         ({"cpu": "lots"}, "cpu='lots'"),
         ({"cpu": 0}, "cpu=0"),
         ({"quorum": 2, "agree": "equal"}, "agree='equal'"),
-        ({"agree": max}, "agree=max compares the results of several"),
+        ({"agree": max}, "agree=max requires a quorum"),
         ({"ram": "64GG"}, "ram='64GG'"),
         ({"cuda": "new"}, "cuda='new'"),
         ({"retries": -1}, "retries=-1"),
@@ -190,12 +190,15 @@ def test_decorating_imports_nothing_heavy():
 def test_every_field_is_in_the_signature_and_documented():
     import inspect
 
-    from computemesh.kernel.client.decorator import OPTION_NAMES, task
+    from computemesh.kernel.client.decorator import task
+    from computemesh.kernel.client.options import OPTION_NAMES
+    from computemesh.models.requirements import REQUIREMENT_FIELDS
+    from computemesh.models.task_options import OPTION_FIELDS
 
     fields = [name for name, each in inspect.signature(task).parameters.items() if each.kind is each.KEYWORD_ONLY]
-    assert set(fields) == OPTION_NAMES
+    assert set(fields) == OPTION_NAMES == {*REQUIREMENT_FIELDS, *OPTION_FIELDS, "priority"}
     for name in fields:
-        assert f"        {name}: " in task.__doc__, f"{name} is documented"
+        assert f"\n{name} : " in inspect.getdoc(task), f"{name} is documented"
     with pytest.raises(TypeError, match="cores"):
         mesh.task(cores=3)
 
@@ -307,7 +310,7 @@ def test_methods_static_and_class_methods(mesh):
     assert Model.tripled.submit(2).result() == 6
     assert face.submit(Model.made, 2).result() == 6
     assert get_options(Model().scaled) == get_options(Model.doubled) == get_options(Model.made) == {"cpu": 1.0}
-    with pytest.raises(TypeError, match=r"for a method use `mesh.submit\(object.scaled"):
+    with pytest.raises(TypeError, match=r"For a method, use `mesh.submit\(object.scaled"):
         Model().scaled.submit(2)
 
 

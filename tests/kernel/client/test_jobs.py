@@ -11,10 +11,9 @@ import pytest
 
 import computemesh as face
 from computemesh.exceptions import InvalidRequirementError, JobNotFoundError, TaskInterruptedError
-from computemesh.kernel.client import jobs
-from computemesh.kernel.client import jobs as kept_jobs
+from computemesh.kernel.client import job_store, jobs
 from computemesh.kernel.client.connection import connect
-from computemesh.kernel.client.jobs import split_expired
+from computemesh.kernel.client.job_store import split_expired
 from computemesh.models.jobs import DetachedJobRecord, parse_job_record
 from computemesh.testing import wait_for
 from computemesh.testing.waiting import DEFAULT_TIMEOUT
@@ -22,10 +21,10 @@ from computemesh.testing.waiting import DEFAULT_TIMEOUT
 
 @pytest.fixture(autouse=True)
 def no_jobs(mesh, cluster):
-    jobs._records.clear()
+    jobs._local_jobs.clear()
     yield
     with connect(cluster.scheduler_address) as again:
-        kept_jobs.delete(again.client, kept_jobs.records(again.client))
+        job_store.delete(again.client, job_store.list_records(again.client))
 
 
 SCRIPT = """
@@ -114,7 +113,7 @@ def test_futures_of_any_origin_can_be_kept(mesh, cluster):
 def test_what_is_over_its_time_is_let_go(mesh):
     face.submit(pow, 2, 3, job="brief", ttl="100 ms")
     wait_for(lambda: not [job for job in face.jobs() if job.id == "brief"])
-    assert kept_jobs.records(mesh.client) == []
+    assert job_store.list_records(mesh.client) == []
 
 
 def test_another_users_jobs_are_not_mine(mesh, monkeypatch):

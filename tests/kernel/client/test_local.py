@@ -16,12 +16,12 @@ from computemesh.kernel.magics.extension import LazyMeshClient, unload_ipython_e
 
 def test_dask_code_runs_here_at_once_and_says_so_once(local, monkeypatch):
     attempts = []
-    for name in ("_open", "_open_address"):
+    for name in ("_connect_to_mesh", "_connect_to_address"):
         monkeypatch.setattr(connection, name, lambda *arguments: attempts.append(arguments))
     ran = local.cell("import dask, os\ndask.delayed(os.getpid)().compute()")
     assert ran.result == os.getpid()
     assert not attempts, "nobody waits for a mesh that is not there"
-    assert "No mesh, so this runs on local threads" in ran.err
+    assert "No mesh is available. Running on local threads" in ran.err
     assert "mesh login" in ran.err
     ran = local.cell("dask.delayed(os.getpid)().compute()")
     assert ran.err == ""

@@ -34,7 +34,8 @@ def test_it_is_asked_for_on_functions_and_cells():
 
 
 @pytest.mark.parametrize(
-    ("able", "said"), [([], "no node can"), (["a"], "only a can"), (["a", "b"], ""), (None, "no node can")]
+    ("able", "said"),
+    [([], "no node supports"), (["a"], "only a supports"), (["a", "b"], ""), (None, "no node supports")],
 )
 def test_where_tasks_cannot_move_the_user_is_told(able: list[str] | None, said: str):
     places = None if able is None else [{"node": name, "executors": ["process", "migratable"]} for name in able]
@@ -46,9 +47,9 @@ def test_where_tasks_cannot_move_the_user_is_told(able: list[str] | None, said: 
 class Fixed:
     """A mesh whose nodes carry nothing."""
 
-    local = told_fixed = False
+    local = warned_no_migration = False
 
-    def ask(self, question: str) -> list[dict[str, Any]]:
+    def call_plugin(self, question: str) -> list[dict[str, Any]]:
         return [{"node": "a", "executors": ["process"]}]
 
 
@@ -56,7 +57,7 @@ def test_the_user_is_told_once(capsys: pytest.CaptureFixture[str]):
     where: Any = Fixed()
     warn_if_cannot_migrate(where)
     warn_if_cannot_migrate(where)
-    assert capsys.readouterr().err.count("Running tasks stay where they begin") == 1
+    assert capsys.readouterr().err.count("Tasks cannot be migrated") == 1
 
 
 class Topics:

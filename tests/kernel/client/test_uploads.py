@@ -10,8 +10,8 @@ import pytest
 
 import computemesh as face
 from computemesh.exceptions import SerializationError
-from computemesh.kernel.client.upload_cache import shipped
-from computemesh.kernel.client.uploads import collect_uploads, upload_paths, with_files
+from computemesh.kernel.client.upload_cache import Uploader
+from computemesh.kernel.client.uploads import collect_uploads, read_uploads, with_files
 from computemesh.kernel.remote.context import FILES_KEY, InputFile, RunFiles, in_working_directory, write_files
 from computemesh.kernel.serialization.pickler import pack, unpack
 from computemesh.testing.waiting import DEFAULT_TIMEOUT
@@ -104,21 +104,21 @@ def test_an_executable_stays_one_and_modules_in_it_can_be_imported(mesh, folder)
 
 @pytest.mark.parametrize("to", ["../x", "/etc", "a/../../b", "C:/x"])
 def test_a_target_outside_the_run_is_refused(mesh, to):
-    with pytest.raises(SerializationError, match=r"below the run's working directory"):
+    with pytest.raises(SerializationError, match=r"Use a relative path"):
         face.upload("data", to=to)
 
 
 def test_links_that_lead_out_or_in_circles_are_refused_by_name(mesh, folder):
     (folder / "data" / "out").symlink_to("/etc/passwd")
-    with pytest.raises(SerializationError, match=r"data/out'.*leads out"):
+    with pytest.raises(SerializationError, match=r"data/out'.*points outside"):
         face.upload("data")
     (folder / "data" / "out").unlink()
     (folder / "data" / "deep" / "loop").symlink_to(folder / "data")
-    with pytest.raises(SerializationError, match=r"deep/loop'.*circle"):
+    with pytest.raises(SerializationError, match=r"deep/loop'.*circular"):
         face.upload("data")
     (folder / "data" / "deep" / "loop").unlink()
     (folder / "data" / "dangling").symlink_to(folder / "data" / "nothing")
-    with pytest.raises(SerializationError, match="nowhere"):
+    with pytest.raises(SerializationError, match="broken"):
         face.upload("data")
     (folder / "data" / "dangling").unlink()
     (folder / "data" / "same").symlink_to(folder / "data" / "a.csv")
@@ -143,7 +143,7 @@ def test_what_is_too_big_is_refused_by_name_and_allowed_by_name(mesh, folder):
     with pytest.raises(SerializationError, match=r"'big.bin'.*limit='2GB'"):
         face.upload("big.bin", limit="1 MB")
     assert not mesh.uploads
-    assert upload_paths(mesh, "big.bin", limit="4 MB").size == 3_000_000
+    assert read_uploads("big.bin", limit="4 MB").size == 3_000_000
 
 
 def test_the_node_puts_nothing_outside_the_folder(folder):
@@ -167,7 +167,7 @@ def test_files_travel_beside_a_cells_names(mesh):
     uploads = collect_uploads(mesh, ["data/a.csv"])
     from computemesh.kernel.magics.validation import pack_names
 
-    packed = shipped(mesh, with_files(pack_names({"x"}, {"x": [1]}, 1_000_000), uploads))
+    packed = Uploader(mesh).upload(with_files(pack_names({"x"}, {"x": [1]}, 1_000_000), uploads))
     names = unpack(packed.data, {}, [future.result() for future in packed.futures])
     files = names.pop(FILES_KEY)
     assert names == {"x": [1]}

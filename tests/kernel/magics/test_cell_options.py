@@ -139,7 +139,7 @@ def test_gather_and_cancel_job(notebook):
 def test_connect_error_has_no_traceback(notebook):
     with dask.config.set({"computemesh.notebook.connect-timeout": "0.2 s"}):
         reply = notebook.cell("%mesh connect tcp://127.0.0.1:1")
-    assert "No Dask scheduler answers at tcp://127.0.0.1:1" in reply.out
+    assert "Cannot connect to a Dask scheduler at tcp://127.0.0.1:1" in reply.out
     assert "line_magic" not in reply.out
 
 

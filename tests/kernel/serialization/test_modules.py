@@ -152,12 +152,12 @@ def test_another_version_is_said_once(beside, tmp_path_factory, monkeypatch):
     monkeypatch.setattr(sys, "path", [str(theirs), *sys.path])
     assert importlib.import_module("said_helper").WHO == "theirs"
     said = []
-    monkeypatch.setattr(module_sources.log, "warning", lambda text, *values: said.append(text % values))
+    monkeypatch.setattr(module_sources.logger, "warning", lambda text, *values: said.append(text % values))
     for text in ("first", "second"):
         activate(module_sources.ModuleBundle((("said_helper.py", f"WHO = {text!r}\n".encode()),)).data)
         assert text == importlib.import_module("said_helper").WHO
     assert len(said) == 1
-    assert said[0].startswith(f"Module said_helper comes from the notebook, not from {theirs}")
+    assert said[0].startswith(f"Using the client's module said_helper instead of {theirs}")
     del sys.modules["said_helper"]
 
 
