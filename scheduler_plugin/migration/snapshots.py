@@ -134,7 +134,7 @@ class PendingRestore:
     """Set on arrival."""
 
 
-def _select_retained(task: TaskSnapshots) -> tuple[str, ...]:
+def _get_retained_names(task: TaskSnapshots) -> tuple[str, ...]:
     """Return the names of the snapshots to retain, including the pending one."""
     names = select_retained(task.snapshots, task.node, "")
     return names if task.pending in ("", *names) else (*names, task.pending)
@@ -284,10 +284,10 @@ class SnapshotCoordinator:
         if task is None and status.phase in ("saved", "replicated", "inventory"):
             # The task has finished, or the snapshot timed out.
             name = str(status.data.get("name"))
-            known = next((task for task in self.by_key.values() if task.name == name), None)
+            tracked = next((task for task in self.by_key.values() if task.name == name), None)
             self._send(
                 PruneSnapshotsRequest(
-                    node=status.node, name=name, keep=_select_retained(known) if known is not None else ()
+                    node=status.node, name=name, keep=_get_retained_names(tracked) if tracked is not None else ()
                 )
             )
         if task is None:
@@ -340,7 +340,7 @@ class SnapshotCoordinator:
             task.pending = ""
 
     def _prune(self, task: TaskSnapshots) -> None:
-        keep = _select_retained(task)
+        keep = _get_retained_names(task)
         task.snapshots = [record for record in task.snapshots if record.name in keep]
         for node, retained in task.retained.items():
             if retained != keep:

@@ -52,8 +52,8 @@ def test_implausible_timestamp_is_replaced():
 
 
 @given(
-    beats=st.lists(st.integers(0, 4), min_size=1, max_size=30),
-    fates=st.lists(st.sampled_from(["flush", "crash", "disconnect", "none"]), min_size=30, max_size=30),
+    batch_sizes=st.lists(st.integers(0, 4), min_size=1, max_size=30),
+    actions=st.lists(st.sampled_from(["flush", "crash", "disconnect", "none"]), min_size=30, max_size=30),
 )
 def test_samples_count_once_across_crashes(tmp_path_factory, batch_sizes, actions):
     """The driver crashes or disconnects at any point, before or after a flush."""

@@ -41,9 +41,9 @@ def test_small_load_changes_are_ignored():
     assert (row.load, row.gpu_load, row.tasks) == (42, 77, 3)
     assert row.worker is True
     assert row.reasons == ()
-    assert [build_row(make_node(sample=Sample(2.0, cpu=current)), LIMITS, 3, row).load for current in (39.1, 44.9, 45, 39)] == [
-        42, 42, 45, 39
-    ]  # fmt: skip
+    assert [
+        build_row(make_node(sample=Sample(2.0, cpu=current)), LIMITS, 3, row).load for current in (39.1, 44.9, 45, 39)
+    ] == [42, 42, 45, 39]
 
 
 @pytest.mark.parametrize(

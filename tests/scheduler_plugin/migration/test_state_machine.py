@@ -133,9 +133,16 @@ class MigrationModel:
 
 
 STEPS: list[Callable[[MigrationModel], None]] = [
-    MigrationModel.step_source, MigrationModel.step_target, MigrationModel.finish_post_copy, MigrationModel.step_scheduler, MigrationModel.kill_source, MigrationModel.suspend_source,
-    MigrationModel.kill_target, MigrationModel.time_out, MigrationModel.finish_task,
-]  # fmt: skip
+    MigrationModel.step_source,
+    MigrationModel.step_target,
+    MigrationModel.finish_post_copy,
+    MigrationModel.step_scheduler,
+    MigrationModel.kill_source,
+    MigrationModel.suspend_source,
+    MigrationModel.kill_target,
+    MigrationModel.time_out,
+    MigrationModel.finish_task,
+]
 NORMAL_STEPS = STEPS[:4]
 
 
