@@ -1,15 +1,21 @@
-"""Running tasks that move to another machine: movable capsules, and CRIU, which saves them and makes them anew."""
+"""Live migration and snapshots of running tasks with CRIU. Linux only.
+
+Each migratable task runs in its own `container`. A root service, the `helper`, starts, dumps and restores it. The
+agent's `manager` follows the scheduler's commands and relays the signed dumps to other agents.
+
+An *image* is a file that CRIU writes. A *snapshot* is a stored copy of a process's images and task directory.
+"""
 
 from computemesh.exceptions import ComputeMeshError
 
 
 class MigrationError(ComputeMeshError):
-    """Something cannot move, or not from or to this machine: why, in words for whoever waits for it."""
+    """A migration or snapshot failed. The message is a lowercase clause that callers embed in a sentence."""
 
 
 class NotMigratableError(MigrationError):
-    """What a task does keeps it where it is: no other machine could take it either."""
+    """The task cannot migrate to any node in its current state."""
 
 
 class TransferRejectedError(MigrationError):
-    """The other machine says why it does not take, or do, something."""
+    """The other node rejected the transfer."""

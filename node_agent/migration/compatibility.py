@@ -1,7 +1,9 @@
-"""Finds out before anything is stopped whether a capsule can leave here, and whether it can live there.
+"""Check whether a process can be dumped and whether a target can run it, before the process is suspended.
 
-CRIU itself notices a library of another size, not one of the same size with other contents: it would go on with that,
-and compute nonsense. So both machines say what the process has in its memory of files, and the hashes are compared.
+CRIU's own checks are not enough. It accepts a different library of the same size, which would corrupt results, so both
+nodes hash the mapped files. Its CPU check ignores features such as FMA, which numerical libraries select at startup.
+
+The ``find_*`` functions return a reason for the user, or an empty string if the check passes.
 """
 
 from __future__ import annotations
@@ -12,7 +14,7 @@ import platform
 import re
 import stat
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from importlib.metadata import distributions
 from importlib.util import find_spec
@@ -28,12 +30,23 @@ from computemesh.node_agent.platforms.processes import walk_tree
 from computemesh.sandbox import scratch, seccomp
 from computemesh.sandbox.scratch import directory_size
 
-# Says whether a process that runs on one CPU can go on with another: libraries choose at their start what they use.
-# CRIU can compare two CPUs too, but leaves out instructions that every numerical library uses, such as FMA.
-
-
+MEMORY_HEADROOM = 128 << 20
+"""Bytes that must remain free during a dump or restore."""
+MAX_DELETED_FILE_SIZE = 1 << 30
+"""Limit in bytes for a deleted file that is still open. Matches CRIU's ``--ghost-limit``."""
+UNSUPPORTED_FILES = ("anon_inode:[io_uring]", "anon_inode:[perf_event]", "anon_inode:bpf", "anon_inode:[userfaultfd]")
+GPU_DEVICES = ("/dev/nvidia", "/dev/dri", "/dev/kfd")
+ANONYMOUS_MAPPINGS = ("[", "anon_inode:", "/memfd:", "/dev/zero", "/SYSV", "/dev/shm/")  # noqa: S108
+TCP_CONNECTED_STATES = frozenset({"01", "02", "03"})  # ESTABLISHED, SYN_SENT, SYN_RECV
+INSPECT_ATTEMPTS, INSPECT_INTERVAL = 4, 0.02
+"""The check of open files is retried, because libraries briefly open files in /proc."""
+HEADER_SIZE = 20
+SQLITE_MAGIC, SQLITE_ROLLBACK_MODE = b"SQLite format 3\0", b"\1\1"
+"""Bytes 0-15 and 18-19 of a database without a write-ahead log (https://sqlite.org/fileformat2.html)."""
+SOURCE_PACKAGES = ("computemesh", "computemesh.node_agent", "computemesh.kernel")
+"""Packages that tasks import. They have separate directories only in an editable install."""
 XSAVE_FLAGS = frozenset({"xsave", "xsavec", "avx", "mpx", "avx512f", "pku", "amx_tile"})
-"""What makes the saved registers of an x86 process longer: libraries keep room for those that were there at first."""
+"""x86 features that enlarge the register save area. Libraries read its size only at startup."""
 KERNEL_ONLY_FLAGS = """
 vme de pse msr pae mce apic mtrr pge mca pat pse36 pn dts acpi ss ht tm pbe nx pdpe1gb lm dtes64 monitor ds_cpl est tm2
 cid sdbg xtpr pdcm pcid dca x2apic tsc_deadline_timer hypervisor extapic cr8_legacy cmp_legacy osvw wdt lwp tce topoext
@@ -55,23 +68,22 @@ debug_swap
 pti kaiser ibrs ibpb stibp ssbd virt_ssbd amd_psfd ibrs_enhanced md_clear flush_l1d arch_capabilities spec_ctrl btc_no
 core_capabilities tsx_force_abort
 """
-"""Flags of Linux that no task can use: of the machine, its power, what is measured, guests, and what is done against a
-CPU's own mistakes. One that is not known here counts as though tasks did."""
+"""CPU flags that tasks cannot depend on: platform, power, counters, virtualization and mitigations."""
 MAX_LISTED_FEATURES = 3
 
 
 @dataclass(frozen=True, slots=True)
 class CpuProfile:
-    """A CPU as far as a process notices."""
+    """The CPU properties that a running process depends on."""
 
     register_layout: str = ""
-    """Who made it, and how it keeps its registers."""
+    """The vendor and the features that determine how registers are saved."""
     features: tuple[str, ...] = ()
-    """The instructions that it has besides those of all of its architecture, by Linux' names."""
+    """Instruction set extensions."""
 
 
 def parse_cpuinfo(text: str) -> CpuProfile:
-    """Read ``/proc/cpuinfo``, of the first of its cores."""
+    """Parse the first core's entry in ``/proc/cpuinfo``."""
     fields: dict[str, str] = {}
     for line in text.splitlines():
         name, _, value = line.partition(":")
@@ -80,76 +92,48 @@ def parse_cpuinfo(text: str) -> CpuProfile:
         flags = set(fields["flags"].split())
         layout = [fields.get("vendor_id", ""), *sorted(flags & XSAVE_FLAGS)]
         return CpuProfile(" ".join(layout), tuple(sorted(flags.difference(KERNEL_ONLY_FLAGS.split()))))
-    # Of ARM's the length of vectors is each design's own.
+    # On ARM, the vector length depends on the CPU model.
     layout = [fields.get("cpu implementer", ""), fields.get("cpu part", "")]
     return CpuProfile(" ".join(layout), tuple(sorted(fields.get("features", "").split())))
 
 
-def processor() -> CpuProfile:
-    """Return this machine's."""
-    return parse_cpuinfo(Path("/proc/cpuinfo").read_text("utf-8"))
-
-
 def find_cpu_mismatch(required: CpuProfile, available: CpuProfile) -> str:
-    """Return why a process from the CPU `wanted` cannot go on with this one; empty when it can."""
+    """Check that a process started on the `required` CPU can continue on the `available` one."""
     if missing := [name for name in required.features if name not in available.features]:
         more = f" and {len(missing) - MAX_LISTED_FEATURES} more" if len(missing) > MAX_LISTED_FEATURES else ""
-        return f"this machine's CPU lacks {', '.join(missing[:MAX_LISTED_FEATURES])}{more}, which the other's has"
+        return f"the target's CPU lacks {', '.join(missing[:MAX_LISTED_FEATURES])}{more}, which the source's CPU has"
     if required.register_layout != available.register_layout:
-        return f"this machine's CPU keeps its registers in another way ({available.register_layout}) than the other's ({required.register_layout})"
+        return _format_mismatch("the CPU register layout", required.register_layout, available.register_layout)
     return ""
-
-
-MEMORY_HEADROOM = 128 << 20
-"""Bytes that must be left beside a process that comes."""
-MAX_DELETED_FILE_SIZE = 1 << 30
-"""Of files that are deleted and still open: what CRIU is told to take along."""
-UNSUPPORTED_FILES = ("anon_inode:[io_uring]", "anon_inode:[perf_event]", "anon_inode:bpf", "anon_inode:[userfaultfd]")
-GPU_DEVICES = ("/dev/nvidia", "/dev/dri", "/dev/kfd")
-NVIDIA_DEVICES = GPU_DEVICES[0]
-"""Those that CRIU can have saved."""
-ANONYMOUS_MAPPINGS = ("[", "anon_inode:", "/memfd:", "/dev/zero", "/SYSV", "/dev/shm/")  # noqa: S108
-TCP_CONNECTED_STATES = frozenset({"01", "02", "03"})
-"""The kernel's codes for TCP connections with somebody at the other end."""
-INSPECT_ATTEMPTS, INSPECT_INTERVAL = 4, 0.02
-"""How often what holds a task is looked at again: libraries open /proc to read about their process, and close it."""
-HEADER_SIZE = 20
-SQLITE_MAGIC, SQLITE_ROLLBACK_MODE = b"SQLite format 3\0", b"\1\1"
-"""How a SQLite database begins, and what stands behind that and the page size where it has no write-ahead log
-(https://sqlite.org/fileformat2.html)."""
-SOURCE_HASH_KEY = "the source of ComputeMesh"
-SOURCE_PACKAGES = ("computemesh", "computemesh.node_agent", "computemesh.kernel")
-"""What of it runs in tasks; installed from a wheel, the first holds the others."""
 
 
 @dataclass(frozen=True, slots=True)
 class Manifest:
-    """What a capsule needs on a machine, or what a machine has of that. Sizes in bytes."""
+    """The requirements of a process, or the matching properties of a host. Sizes are in bytes."""
 
     uid: int
     architecture: str
-    """Of CPU: ``x86_64`` …"""
     page_size: int
     cpu: CpuProfile
     kernel: tuple[int, int]
     criu: tuple[int, ...]
     mounts: dict[str, bool]
-    """Folders of the machine, and whether a task may write there."""
+    """Whether each bind mount is writable, by container path."""
     packages: dict[str, str]
     files: dict[str, str]
-    """Files outside of its folder that the process has in its memory or open: a hash; empty for what is not there."""
+    """Hashes of the open and mapped files outside the task directory. A missing file has an empty hash."""
     memory: int = 0
-    """What it uses; of a machine, what is free."""
+    """Used by the process, or free on the host."""
     disk: int = 0
     seccomp_hash: str = ""
-    """By a hash of the kernel's own program for it: which system calls tasks may not use; empty: all are free."""
+    """Hash of the BPF program, or empty without a filter."""
     gpus: str = ""
-    """GPUs and driver that the process uses; of a machine, those from which and to which tasks can move."""
+    """Models and driver version of the GPUs, if they support migration."""
 
 
 @dataclass(frozen=True, slots=True)
 class OpenFile:
-    """One open descriptor: what the kernel says it leads to, and of a socket more."""
+    """An entry of ``/proc/PID/fd``. Only sockets have `protocol`, `state` and `remote`."""
 
     link: str
     protocol: str = ""
@@ -157,87 +141,90 @@ class OpenFile:
     remote: str = ""
     size: int = 0
     header: bytes = b""
-    """The first `HEADER` bytes of a file that travels along."""
-
-
-# ---------------------------------------------------------------- decisions
+    """The first `HEADER_SIZE` bytes, if the file is in the task directory."""
 
 
 def find_blocker(files: Iterable[OpenFile], cuda_support: CudaSupport) -> str:
-    """Return what open descriptor keeps a task from moving, in words; empty when none does."""
+    """Check for an open file or socket that prevents migration."""
     for file in files:
         if file.link.startswith(GPU_DEVICES):
-            if (
-                reason := cuda_support.unsupported_reason
-                if file.link.startswith(NVIDIA_DEVICES)
-                else "it is none of NVIDIA's"
-            ):
-                return f"it uses a GPU, and {reason}"
+            is_nvidia = file.link.startswith("/dev/nvidia")
+            if reason := (cuda_support.unsupported_reason if is_nvidia else cuda.NOT_NVIDIA):
+                return f"the task uses a GPU, but {reason}"
             continue
         if file.link.startswith(UNSUPPORTED_FILES) or file.link.startswith(("/dev/pts/", "/dev/tty", "/proc/")):
-            return f"it has {file.link} open, which cannot be saved"
+            return f"the task has {file.link} open, which CRIU cannot dump"
         if file.protocol == "tcp" and file.state in TCP_CONNECTED_STATES:
-            return f"it has an open connection to {file.remote}"
+            return f"the task has an open connection to {file.remote}"
         if file.protocol == "udp" and not file.remote.endswith(":0"):
-            return f"it has a UDP socket that is connected to {file.remote}"
+            return f"the task has a UDP socket connected to {file.remote}"
         if file.link.endswith(" (deleted)") and file.size > MAX_DELETED_FILE_SIZE:
-            return f"it uses a deleted file of {file.size >> 20} MB"
+            return f"the task uses a deleted file of {file.size >> 20} MB"
         if file.header.startswith(SQLITE_MAGIC) and file.header.endswith(SQLITE_ROLLBACK_MODE):
-            # SQLite knows the file itself again, not its name, and would write no more.
-            return f"it has the SQLite database {file.link.removeprefix(f'{TASK_MOUNT}/')} open, which needs journal_mode=wal"
+            # In rollback mode, SQLite stops writing when the database's inode changes.
+            database = file.link.removeprefix(f"{TASK_MOUNT}/")
+            return f"the task has the SQLite database {database} open, which needs journal_mode=wal"
     return ""
 
 
 def find_incompatibility(required: Manifest, available: Manifest) -> str:
-    """Return why the capsule that `wanted` describes cannot live on the machine that `here` does; empty when it can."""
+    """Check a process's manifest against the target's."""
     if (required.architecture, required.page_size) != (available.architecture, available.page_size):
-        return f"it needs a CPU of kind {required.architecture}, and this one's is {available.architecture}"
+        platforms = (f"{host.architecture} with {host.page_size >> 10} KiB pages" for host in (required, available))
+        return _format_mismatch("the architecture", *platforms)
     if reason := find_cpu_mismatch(required.cpu, available.cpu):
         return reason
     if required.kernel > available.kernel:
-        return f"this machine's kernel is older ({_format_version(available.kernel)}) than the other's ({_format_version(required.kernel)})"
-    if required.uid != available.uid or required.seccomp_hash != available.seccomp_hash:
-        return f"tasks there run as user {required.uid} and here as {available.uid}, or with other system calls"
+        return _format_outdated("kernel", required.kernel, available.kernel)
+    if required.uid != available.uid:
+        return _format_mismatch("the user ID of tasks", required.uid, available.uid)
+    if required.seccomp_hash != available.seccomp_hash:
+        return "the target uses a different seccomp filter"
     if required.criu > available.criu:
-        return f"CRIU is older here ({_format_version(available.criu)}) than there ({_format_version(required.criu)}): update it"
+        return _format_outdated("CRIU", required.criu, available.criu)
     for target, writable in required.mounts.items():
         if available.mounts.get(target) != writable:
-            return f"tasks there see {target}, and here they do not, or not alike"
+            return f"the target does not mount {target} {'writable' if writable else 'read-only'} for tasks"
     if required.gpus and required.gpus != available.gpus:
-        return f"it uses {required.gpus}, and here tasks can move with {available.gpus or 'no GPU'}"
+        return f"the task uses {required.gpus}, but the target supports migration with {available.gpus or 'no GPU'}"
     if reason := find_package_mismatch(required.packages, available.packages):
         return reason
     for path, digest in required.files.items():
         if available.files.get(path) != digest:
-            return f"{path} is {'another' if available.files.get(path) else 'missing'} here"
+            return f"{path} is {'different' if available.files.get(path) else 'missing'} on the target"
     needed = 2 * required.memory + MEMORY_HEADROOM
     if available.memory < needed:
-        return f"it needs {needed >> 20} MB of memory for a moment, and {available.memory >> 20} MB are free here"
+        return f"the restore needs {needed >> 20} MB of memory, but the target has {available.memory >> 20} MB free"
     if available.disk < required.disk:
-        return f"its files take {required.disk >> 20} MB, and {available.disk >> 20} MB are free here"
+        return f"the task's files take {required.disk >> 20} MB, but the target has {available.disk >> 20} MB free"
     return ""
 
 
 def find_package_mismatch(required: Mapping[str, str], available: Mapping[str, str]) -> str:
-    """Return which package is another here, or missing; empty when none is."""
+    """Check that the target has the same version of every required package."""
     for name, version in required.items():
         if (installed := available.get(name)) != version:
-            return f"{name} is {installed or 'missing'} here, and {version} there"
+            return _format_mismatch(name, version, installed or "missing")
     return ""
 
 
 def parse_kernel_version(release: str) -> tuple[int, int]:
-    """Return 6.1 of ``6.1.0-18-amd64``, as numbers: what programs find out at their start that a kernel can."""
+    """Return ``(6, 1)`` for ``6.1.0-18-amd64``."""
     match = re.match(r"(\d+)\.(\d+)", release)
     return (int(match[1]), int(match[2])) if match is not None else (0, 0)
 
 
-def _format_version(version: tuple[int, ...]) -> str:
-    return ".".join(map(str, version))
+def _format_mismatch(subject: str, source: object, target: object) -> str:
+    return f"{subject} is {source} on the source, but {target} on the target"
+
+
+def _format_outdated(subject: str, required: tuple[int, ...], available: tuple[int, ...]) -> str:
+    source, target = (".".join(map(str, version)) for version in (required, available))
+    return f"the target's {subject} is older ({target}) than the source's ({source})"
 
 
 def parse_sockets(table: str, protocol: str) -> dict[str, OpenFile]:
-    """Read ``/proc/PID/net/tcp`` and its kin: sockets by their number."""
+    """Parse a table such as ``/proc/PID/net/tcp`` into sockets by inode number."""
     sockets = {}
     for line in table.splitlines()[1:]:
         fields = line.split()
@@ -246,18 +233,15 @@ def parse_sockets(table: str, protocol: str) -> dict[str, OpenFile]:
 
 
 def _parse_address(encoded: str) -> str:
-    """Return ``0100007F:1F90`` as 127.0.0.1:8080; of IPv6 the port matters, and whether there is one."""
+    """Convert ``0100007F:1F90`` to ``127.0.0.1:8080``. IPv6 hosts stay in hexadecimal."""
     host, _, port = encoded.partition(":")
     if len(host) == 8:
         host = ".".join(str(byte) for byte in reversed(bytes.fromhex(host)))
     return f"{host}:{int(port, 16)}"
 
 
-# ---------------------------------------------------------------- looking
-
-
 def list_packages() -> dict[str, str]:
-    """Return the versions of what is installed; a module that a task imports later is this machine's."""
+    """Return the versions of all installed packages. A task may import any of them after it has migrated."""
     versions = {distribution.metadata["Name"]: distribution.version for distribution in distributions()}
     digest = hashlib.sha256()
     for name in SOURCE_PACKAGES:
@@ -265,26 +249,20 @@ def list_packages() -> dict[str, str]:
         for root in map(Path, (spec.submodule_search_locations or ()) if spec is not None else ()):
             for file in sorted(root.rglob("*.py")):
                 digest.update(str(file.relative_to(root)).encode() + file.read_bytes())
-    return {**versions, SOURCE_HASH_KEY: digest.hexdigest()[:12]}
+    return {**versions, "the ComputeMesh code hash": digest.hexdigest()[:12]}
 
 
 @dataclass
 class ManifestBuilder:
-    """Looks at this machine, and at capsules on it; remembers what it has hashed."""
+    """Builds manifests in the helper and caches file hashes. The agent adds the Python packages."""
 
     container: ContainerConfig
     criu: str
-    packages: Callable[[], dict[str, str]] = list_packages
-    """What is installed for tasks."""
     _hashes: dict[tuple[int, int, int, int], str] = field(default_factory=dict)
     _host: Manifest | None = None
 
     def describe_process(self, pid: int, directory: Path) -> Manifest:
-        """Return what the capsule whose first process this is needs.
-
-        Raises:
-            MigrationError: it has something open that cannot be saved.
-        """
+        """Return the requirements of a process tree, or raise `MigrationError` if it cannot be dumped."""
         pids = list(walk_tree(pid))
         for _ in range(INSPECT_ATTEMPTS):
             files = [file for member in pids for file in _list_open_files(member)]
@@ -300,25 +278,23 @@ class ManifestBuilder:
         if uses_gpu:
             memory += cuda.get_memory_usage(pids)
         if _get_available_memory() < memory // 2 + MEMORY_HEADROOM:
-            raise MigrationError(f"its machine has too little memory left to save {memory >> 20} MB")
+            raise MigrationError(f"the node has too little free memory to dump {memory >> 20} MB")
         with namespaces.filesystem_user(self.container.uid):
             disk = directory_size(str(directory))
         manifest = self._build(paths, memory, disk)
         return manifest if uses_gpu else replace(manifest, gpus="")
 
     def describe_host(self, required: Manifest) -> Manifest:
-        """Return what this machine has of what a capsule wants."""
+        """Return this host's manifest, with hashes of the files in `required`."""
         disk = os.statvfs(self.container.tasks_directory)
         memory = min(_get_available_memory(), self.container.max_image_size + required.memory)
         used = sum(scratch.usage(Path(self.container.tasks_directory).parent).values())
-        return self._build(
-            required.files, memory, max(0, min(disk.f_bavail * disk.f_frsize, self.container.disk_limit - used))
-        )
+        free_disk = min(disk.f_bavail * disk.f_frsize, self.container.disk_limit - used)
+        return self._build(required.files, memory, max(0, free_disk))
 
     def _build(self, paths: Iterable[str], memory: int, disk: int) -> Manifest:
-        files = {
-            path: self._hash_path(path) for path in sorted(paths) if not path.startswith((f"{TASK_MOUNT}/", "/dev/"))
-        }
+        host_paths = sorted(path for path in paths if not path.startswith((f"{TASK_MOUNT}/", "/dev/")))
+        files = {path: self._hash_path(path) for path in host_paths}
         self._host = self._host or self._probe_host()
         return replace(self._host, files=files, memory=memory, disk=disk)
 
@@ -328,20 +304,20 @@ class ManifestBuilder:
             uid=self.container.uid,
             architecture=platform.machine(),
             page_size=os.sysconf("SC_PAGE_SIZE"),
-            cpu=processor(),
+            cpu=parse_cpuinfo(Path("/proc/cpuinfo").read_text("utf-8")),
             kernel=parse_kernel_version(platform.release()),
             criu=version,
             mounts={bind.target: bind.writable for bind in self.container.binds},
-            packages=self.packages(),
+            packages={},
             files={},
             seccomp_hash=hashlib.sha256(seccomp.program()).hexdigest()[:12] if self.container.seccomp else "",
             gpus=str(cuda.detect(self.criu)),
         )
 
     def _hash_path(self, path: str) -> str:
-        """Return the hash of what a capsule sees at `path`, which changes with the file; empty where there is none.
+        """Hash the file at a container path, or return an empty string if it is unreadable.
 
-        Whoever asks learns of no file that a capsule cannot read.
+        Another node chooses the path, so the file is opened with the permissions of a task.
         """
         if os.path.normpath(path) != path:
             return ""
@@ -362,7 +338,7 @@ class ManifestBuilder:
     def _hash_fd(self, fd: int) -> str:
         status = os.fstat(fd)
         if not stat.S_ISREG(status.st_mode):
-            # Another machine names it, and to open a device is to use it.
+            # Opening a device can have side effects.
             return stat.filemode(status.st_mode)
         cache_key = (status.st_dev, status.st_ino, status.st_size, status.st_mtime_ns)
         if cache_key not in self._hashes:
@@ -371,7 +347,7 @@ class ManifestBuilder:
         return self._hashes[cache_key]
 
     def _resolve_host_path(self, path: str) -> tuple[str, str]:
-        """Return the folder of this machine in which what a capsule sees at `path` lies, and where in it."""
+        """Split a container path into the source of its mount and a path relative to that."""
         for bind in sorted(self.container.binds, key=lambda bind: -len(bind.target)):
             if path == bind.target or path.startswith(f"{bind.target}/"):
                 return bind.source, path[len(bind.target) + 1 :]
@@ -384,21 +360,21 @@ def _list_open_files(pid: int) -> list[OpenFile]:
         try:
             sockets |= parse_sockets(Path(f"/proc/{pid}/net/{table}").read_text("ascii"), table[:3])
         except OSError:
-            continue  # this kernel has no such protocol
+            continue  # The kernel lacks this protocol.
     files = []
     for descriptor in Path(f"/proc/{pid}/fd").iterdir():
         try:
             link, status = str(descriptor.readlink()), descriptor.stat()
             header = _read_header(descriptor) if stat.S_ISREG(status.st_mode) and link.startswith(TASK_MOUNT) else b""
         except OSError:
-            continue  # closed meanwhile
+            continue  # The task closed the descriptor.
         sock = sockets.get(link.removeprefix("socket:[").rstrip("]"), OpenFile(""))
         files.append(OpenFile(link, sock.protocol, sock.state, sock.remote, status.st_size, header))
     return files
 
 
 def _read_header(descriptor: Path) -> bytes:
-    # The task may have put something else there meanwhile that would keep us waiting.
+    # The task may have replaced the file with a FIFO.
     with open(os.open(descriptor, os.O_RDONLY | os.O_NONBLOCK), "rb") as file:  # noqa: PTH123
         return file.read(HEADER_SIZE)
 
@@ -413,7 +389,6 @@ def _list_mapped_files(pid: int) -> set[str]:
 
 
 def _get_available_memory() -> int:
-    """Return the bytes of memory that processes can still have."""
     for line in Path("/proc/meminfo").read_text("ascii").splitlines():
         if line.startswith("MemAvailable:"):
             return int(line.split()[1]) * 1024

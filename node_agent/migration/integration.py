@@ -50,7 +50,7 @@ class MigrationIntegration(ExternalProcesses):
     ) -> None:
         self._identity, self._resources = identity, resources
         self._container: ContainerConfig | None = None
-        context = AgentHooks(
+        hooks = AgentHooks(
             get_container=lambda: self._container,
             get_host=lambda: supervisor.host,
             send_to_driver=send_to_driver,
@@ -61,7 +61,7 @@ class MigrationIntegration(ExternalProcesses):
             get_free_memory=resources.get_free_memory,
             get_rate_limit=lambda: resources.bandwidth.rate,
         )
-        self.manager: MigrationManager = MigrationManager(identity, context, random)
+        self.manager: MigrationManager = MigrationManager(identity, hooks, random)
         supervisor.subscribe(ProcessRequest, self.manager.handle_message)
 
     @asynccontextmanager
@@ -78,7 +78,7 @@ class MigrationIntegration(ExternalProcesses):
         """Configure the container for the next worker. Return its task directory, or ``""`` without migration."""
         resources = self._resources
         if await self._is_available():
-            directory, user = self._identity.directory / "carrier", self.manager.task_uid
+            directory, user = self._identity.directory / "container", self.manager.task_uid
             container = configure_container(
                 resources.sandbox, directory, user, os.environ, resources.dedicated, INIT_COMMAND, lowers_priority()
             )

@@ -1,14 +1,12 @@
-"""Sends this machine's movable capsules to other nodes' agents, and takes theirs.
+"""Migrate task processes to and from other agents.
 
-A capsule that travels is at no moment alive twice. Its source stops it, sends it, and lets it go on by itself as long
-as it has not told the target to speak. The target then says ``arrived`` to the scheduler, which alone decides which of
-the two copies, both of them stopped, goes on.
+Two copies of a process never run at the same time. Until the handoff (see `transfer.protocol`), the source resumes its
+copy after any failure. After the handoff, both copies stay suspended until the scheduler chooses one.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import os
 import socket
@@ -22,6 +20,7 @@ from typing import Any
 from weakref import WeakSet
 
 from computemesh import config
+from computemesh.net.address import format_address
 from computemesh.node_agent.migration import MigrationError, NotMigratableError, TransferRejectedError, self_test
 from computemesh.node_agent.migration.helper.protocol import Inspection
 from computemesh.node_agent.migration.postcopy.transport import relay_pages
@@ -29,7 +28,7 @@ from computemesh.node_agent.migration.registry import AgentHooks, ManagedProcess
 from computemesh.node_agent.migration.snapshots.manager import SnapshotManager
 from computemesh.node_agent.migration.transfer import protocol, relay
 from computemesh.node_agent.migration.transfer.protocol import TransferOffer
-from computemesh.node_agent.migration.transfer.stream import RecordStream, get_port, join_host_port, listen
+from computemesh.node_agent.migration.transfer.stream import RecordStream, get_port, listen
 from computemesh.node_agent.platforms.processes import kill_tree, walk_tree
 from computemesh.protocol.agent import (
     MigrationResolved,
@@ -44,42 +43,39 @@ from computemesh.protocol.worker import AdoptProcess, ProcessExited, ProcessStar
 from computemesh.security.allowlist import Allowlist, AllowlistUpdate
 from computemesh.security.certificates import MeshSSLContext, Role
 from computemesh.security.credentials import Identity
+from computemesh.utils.errors import log_and_suppress
 
-logger = logging.getLogger("computemesh.node_agent")
+logger = logging.getLogger(__name__)
 
 ANNOUNCEMENT_TIMEOUT = 5.0
-"""How long a capsule that comes waits for the driver to announce it."""
+"""Seconds that an incoming transfer waits for the driver's `PrepareMigration`."""
 ANNOUNCEMENT_TTL = 300.0
-"""After which an announced capsule no longer counts as such."""
+"""Seconds until an unused announcement expires."""
 MAX_UNSENT_STATUSES = 100
 SMALL_PROCESS_SIZE = 128 << 20
-"""Bytes of memory that have followed as soon as they could have been sent before: from a machine that may go, too."""
+"""Bytes. Post-copy of a smaller process is fast enough even for a source that is about to leave."""
 MAX_INCOMING_CONNECTIONS = 32
-"""With other agents at once; further ones are turned away."""
 
 
 class MigrationManager:
-    """One agent's; all methods are called on its loop."""
+    """Handles an agent's migrations and snapshots. Call its methods on the agent's event loop."""
 
     def __init__(self, identity: Identity, agent: AgentHooks, random: Random) -> None:
         self._identity, self._agent = identity, agent
         self.registry = ProcessRegistry(agent, random)
-        self._snapshots = SnapshotManager(
-            identity.directory / "images", self.registry, agent, self._connect, self._send_status
-        )
+        directory = identity.directory / "snapshots"
+        self._snapshots = SnapshotManager(directory, self.registry, agent, self._connect, self._send_status)
         self._server: socket.socket | None = None
         self._started = asyncio.Event()
         self._announcements: dict[str, Future[PrepareMigration]] = {}
-        """By the move's transfer_id."""
         self._transfers: dict[str, RecordStream] = {}
-        """Conversations, by the move's transfer_id."""
+        """Open connections by transfer ID."""
         self._incoming: set[str] = set()
-        """Names of capsules that come, until they are here or nothing is left of them."""
+        """Names of the processes being received."""
         self._unsent: list[MigrationStatus] = []
-        """Words about moves that came to nothing, and about images, while there was no connection to the driver."""
+        """Statuses queued while the driver is disconnected."""
         self._connection_count = 0
         self.task_uid = 0
-        """Who capsules are."""
         self._allowlist = Allowlist()
         self._verified: WeakSet[RecordStream] = WeakSet()
         self._allowlist_lock = threading.Lock()
@@ -102,15 +98,15 @@ class MigrationManager:
             self._verified.add(stream)
 
     async def start(self, run_self_test: Callable[[], self_test.MigrationSupport]) -> None:
-        """Find out whether this machine can move tasks, and take those of others from now on if it can."""
+        """Run the self-test, and listen for other agents if it passes."""
         try:
             support = await self.registry.run_in_thread(run_self_test)
         except MigrationError as error:
-            logger.info("running tasks cannot move to or from this machine: %s", error)
-        except Exception:  # whatever is wrong with it, the agent does without
-            logger.exception("running tasks cannot move to or from this machine")
+            logger.info("Migration is not available: %s", error)
+        except Exception:
+            logger.exception("Migration is not available because the self-test crashed")
         else:
-            logger.info("running tasks can move to and from this machine, by CRIU %s", support.criu_version)
+            logger.info("Migration is available with CRIU %s", support.criu_version)
             self.registry.available, self.registry.privileged, self.task_uid = True, os.geteuid() == 0, support.task_uid
             self._server = listen()
             self._server.setblocking(False)
@@ -121,7 +117,7 @@ class MigrationManager:
 
     @property
     def started(self) -> bool:
-        """Whether that is known, and no process of the trial is left."""
+        """Whether the self-test has finished and its processes have exited."""
         return self._started.is_set()
 
     @property
@@ -130,19 +126,19 @@ class MigrationManager:
         return not self.registry.privileged
 
     async def is_supported(self) -> bool:
-        """Return whether this machine can move tasks, once that is known."""
+        """Wait for the self-test and return whether it passed."""
         await self._started.wait()
         return self.registry.available
 
     @property
     def address(self) -> str:
-        """Where other agents reach this one; empty while it takes no capsules."""
+        """The ``host:port`` for incoming transfers, or an empty string while the node accepts none."""
         if self._server is None or self.registry.suspended or self._agent.get_container() is None:
             return ""
-        return join_host_port(self._agent.get_host(), get_port(self._server))
+        return format_address(self._agent.get_host(), get_port(self._server))
 
     def handle_message(self, message: Message) -> None:
-        """Do what the driver or the worker says."""
+        """Handle a command from the driver or the worker."""
         match message:
             case PrepareMigration(transfer_id=transfer_id):
                 announcement = self._get_announcement(transfer_id)
@@ -164,7 +160,7 @@ class MigrationManager:
                 self.registry.signal(name, signum)
 
     def resend_statuses(self) -> None:
-        """The driver is there again, and may not have heard what was said last."""
+        """Send the statuses that the driver may have missed while it was disconnected."""
         unsent, self._unsent = self._unsent, []
         for status in unsent:
             self._agent.send_to_driver(status)
@@ -174,32 +170,31 @@ class MigrationManager:
         self._snapshots.report_inventory()
 
     async def wait_until_drained(self, idle_timeout: float, timeout: float) -> None:
-        """Wait until all capsules have left: `order` seconds until they are told where to, `patience` in all."""
+        """Wait up to `timeout` seconds for all processes to leave. Stop after `idle_timeout` without a migration."""
         start_time = last_activity = time.monotonic()
         while processes := self.registry.processes.values():
             now = time.monotonic()
-            if any(candidate.transfer_id and not candidate.arrived for candidate in processes):
-                # The scheduler sends the next ones when these have gone.
+            if any(process.transfer_id and not process.arrived for process in processes):
                 last_activity = now
             if now - start_time > timeout or now - last_activity > idle_timeout:
                 return
             await asyncio.sleep(0.05)
 
     def suspend(self) -> None:
-        """Stop all capsules at once: the machine's owner is there."""
+        """Suspend all processes and cancel snapshots, because the owner needs the machine."""
         self.registry.suspend()
         self._snapshots.cancel()
 
     def resume(self) -> None:
-        """Let them go on."""
+        """Undo `suspend`."""
         self.registry.resume()
 
     def get_pid(self, name: str) -> int | None:
-        """Return the first process of the capsule with this folder."""
+        """Return the PID of a container's init process."""
         return next((process.pid for process in self.registry.list_processes() if process.name == name), None)
 
     def kill(self, pid: int) -> None:
-        """End a process of ours and all below it, in a capsule or not."""
+        """Kill a process tree, through the helper if the agent may not signal it."""
         for process in self.registry.list_processes() if self.unprivileged else ():
             if pid in walk_tree(process.pid):
                 self.registry.kill(process)
@@ -207,14 +202,14 @@ class MigrationManager:
         kill_tree(pid)
 
     async def kill_all(self) -> None:
-        """End all capsules and moves: their worker has ended."""
+        """Kill all processes and abort all transfers after the worker has exited."""
         for stream in self._transfers.values():
             stream.shutdown()
         self._snapshots.cancel()
         await self.registry.kill_all()
 
     async def close(self) -> None:
-        """End for good."""
+        """Stop listening, kill all processes and delete the snapshots."""
         if self._server is not None:
             asyncio.get_running_loop().remove_reader(self._server)
             self._server.close()
@@ -224,27 +219,26 @@ class MigrationManager:
         await self.registry.close()
 
     async def _resolve(self, transfer_id: str, resume: bool) -> None:
-        process = next(
-            (candidate for candidate in self.registry.processes.values() if candidate.transfer_id == transfer_id), None
-        )
+        """Apply the scheduler's decision to resume or discard the local copy."""
+        process = next((p for p in self.registry.processes.values() if p.transfer_id == transfer_id), None)
         if transfer_id in self._transfers and (process is None or process.last_status is None):
-            # It was called off: with the connection's end its source lets it go on, and its target ends it.
+            # Cancelled before the handoff. On disconnect, the source resumes and the target discards its copy.
             self._transfers[transfer_id].shutdown()
         elif process is None:
-            logger.info("nothing is left here of the move %s", transfer_id)
+            logger.info("Migration %s has no process left on this node", transfer_id)
         elif resume:
             if transfer_id in self._transfers:
                 self._transfers[transfer_id].shutdown()
-            async with process.image_lock:  # CRIU may still hold its memory for the other copy
+            async with process.image_lock:  # CRIU may still be serving pages.
                 self.registry.finish_migration(process)
         else:
             process.migrated = not process.arrived
             await self.registry.remove(process.name)
 
-    # ------------------------------------------------------------ away from here
+    # Outgoing migrations
 
     def _connect(self, destination: str) -> RecordStream:
-        """Speak to the agent at an address; blocks."""
+        """Connect to another agent and check its certificate. Runs in a thread."""
         stream = RecordStream.connect(destination, self._identity.client_context((Role.NODE,)))
         try:
             self._verify(stream)
@@ -257,7 +251,7 @@ class MigrationManager:
     async def _migrate(self, request: StartMigration) -> None:
         process = self.registry.processes.get(request.name)
         if process is None or process.transfer_id:
-            self._report_failure(request.transfer_id, f"{request.name} has ended here, or is on its way already")
+            self._report_failure(request.transfer_id, f"process {request.name} has exited or is already migrating")
             return
         process.transfer_id, process.last_status = request.transfer_id, None
         self._send_status(MigrationStatus(transfer_id=request.transfer_id, phase="started"))
@@ -265,43 +259,30 @@ class MigrationManager:
         try:
             async with process.image_lock:
                 await self._send(process, request)
-        except Exception as error:  # whatever it is, the task must not stand still for it
-            logger.log(
-                logging.INFO if isinstance(error, MigrationError) else logging.ERROR,
-                "%s stays here: %s",
-                request.name,
-                error,
-            )
-            fault = (
-                "task"
-                if isinstance(error, NotMigratableError)
-                else "target"
-                if isinstance(error, TransferRejectedError)
-                else ""
-            )
-            fault = "" if process.held else fault
+        except Exception as error:  # No error may leave the task suspended.
+            level = logging.INFO if isinstance(error, MigrationError) else logging.ERROR
+            logger.log(level, "Cannot migrate process %s: %s", request.name, error)
+            faults: dict[type[Exception], str] = {NotMigratableError: "task", TransferRejectedError: "target"}
+            fault = "" if process.held else faults.get(type(error), "")
             self.registry.finish_migration(process)
             self._report_failure(request.transfer_id, str(error), fault)
         finally:
             self._transfers.pop(request.transfer_id, None)
 
     def _report_failure(self, transfer_id: str, reason: str, fault: str = "") -> None:
-        self._send_status(
-            MigrationStatus(
-                transfer_id=transfer_id, phase="failed", text=reason, data={"fault": fault} if fault else {}
-            )
-        )
+        data = {"fault": fault} if fault else {}
+        self._send_status(MigrationStatus(transfer_id=transfer_id, phase="failed", text=reason, data=data))
 
     def _send_status(self, status: MigrationStatus) -> None:
-        """Tell the driver, now or when it is there again."""
+        """Send a status to the driver, or queue it until the driver reconnects."""
         if not self._agent.send_to_driver(status):
             self._unsent = [*self._unsent[-MAX_UNSENT_STATUSES:], status]
 
     async def _send(self, process: ManagedProcess, request: StartMigration) -> None:
-        """Send a capsule; when this returns it stands still here, and only the scheduler's word lets it go on."""
+        """Transfer a process and hand it off. The local copy stays suspended until the scheduler decides."""
         registry, container, helper = self.registry, self._agent.get_container(), self.registry.get_helper()
         if container is None:
-            raise MigrationError("its worker has ended")
+            raise MigrationError("the worker has exited")
         try:
             inspection, manifest_fd = await registry.run_in_thread(helper.inspect, process.name)
         except MigrationError as error:
@@ -316,10 +297,10 @@ class MigrationManager:
                 try:
                     offer = TransferOffer(process.name, process.transfer_id, post_copy)
                     manifest = await registry.run_in_thread(relay.read_manifest, manifest_fd)
-                    acceptance = await registry.run_in_thread(protocol.send_offer, stream, offer, manifest)
-                    post_copy = acceptance.get("post_copy") is True
-                    process.post_copy_attempted, process.held = process.post_copy_attempted or post_copy, True
-                    dump = partial(helper.send, process.name, str(acceptance["nonce"]), post_copy)
+                    nonce = await registry.run_in_thread(protocol.send_offer, stream, offer, manifest)
+                    process.post_copy_attempted |= post_copy
+                    process.held = True
+                    dump = partial(helper.send, process.name, nonce, post_copy)
                     statistics, pages = await registry.run_in_thread(relay.send, stream, dump, post_copy)
                     self._report_phase(process, "sent", statistics)
                     if post_copy:
@@ -331,16 +312,15 @@ class MigrationManager:
                     if pages is not None:
                         pages.close()
             finally:
-                with contextlib.suppress(MigrationError):
+                with log_and_suppress(MigrationError):
                     await registry.run_in_thread(helper.release, process.name)
 
     def _can_post_copy(self, inspection: Inspection, request: StartMigration) -> bool:
-        """Return whether the memory of a capsule that was examined may stay a while, and follow it."""
         if inspection.uses_gpu or not inspection.supports_post_copy or not config.get("agent.post-copy"):
             return False
         return request.post_copy or inspection.memory < SMALL_PROCESS_SIZE
 
-    # ------------------------------------------------------------ from elsewhere to here
+    # Incoming migrations
 
     def _get_announcement(self, transfer_id: str) -> Future[PrepareMigration]:
         if transfer_id not in self._announcements:
@@ -350,7 +330,7 @@ class MigrationManager:
         return self._announcements[transfer_id]
 
     def _accept(self, server: socket.socket, context: MeshSSLContext) -> None:
-        with contextlib.suppress(OSError):
+        with log_and_suppress(OSError):
             sock, _ = server.accept()
             if self._connection_count >= MAX_INCOMING_CONNECTIONS:
                 sock.close()
@@ -364,23 +344,21 @@ class MigrationManager:
             stream = await self.registry.run_in_thread(RecordStream.handshake, sock, context, True)
             try:
                 await self._handle_offer(stream)
-            except Exception as error:  # likewise
+            except Exception as error:  # The source needs a response to any error.
                 reason = str(error) or type(error).__name__
-                logger.info("a capsule from %s is not taken: %s", stream.peer.name, reason)
-                with contextlib.suppress(MigrationError):
+                logger.info("Rejected a transfer from %s: %s", stream.peer.name, reason)
+                with log_and_suppress(MigrationError):
                     await self.registry.run_in_thread(stream.reject, reason)
             finally:
                 stream.close()
         except MigrationError as error:
-            logger.info("%s", error)
+            logger.info("An incoming migration connection failed: %s", error)
         finally:
             self._connection_count -= 1
 
     async def _handle_offer(self, stream: RecordStream) -> None:
-        """Take a capsule from another agent, and tell the driver once that one says so."""
         self._verify(stream)
-        registry = self.registry
-        offer = await registry.run_in_thread(protocol.receive_offer, stream)
+        offer = await self.registry.run_in_thread(protocol.receive_offer, stream)
         if (await self._authorize(offer, stream.peer.name)).snapshot_only:
             await self._snapshots.receive_replica(stream, offer)
             return
@@ -391,15 +369,14 @@ class MigrationManager:
             self._incoming.discard(offer.name)
 
     async def _receive(self, stream: RecordStream, offer: TransferOffer) -> None:
+        """Receive and restore a process, and report it to the driver after the source's handoff."""
         registry = self.registry
         manifest = await registry.run_in_thread(protocol.receive_manifest, stream)
         container, helper = self._agent.get_container(), registry.get_helper()
         if container is None or registry.suspended:
-            raise MigrationError("its owner is there, or it lends nothing")
-        if manifest.memory > (free_memory := await registry.run_in_thread(self._agent.get_free_memory)):
-            raise MigrationError(
-                f"{free_memory >> 20} MB are left of the memory that it lends, of {manifest.memory >> 20}"
-            )
+            raise MigrationError("the node is in use by its owner or is not shared")
+        if manifest.memory > (free := await registry.run_in_thread(self._agent.get_free_memory)):
+            raise MigrationError(f"the task needs {manifest.memory >> 20} MB of memory, but {free >> 20} MB are free")
         self._transfers[offer.transfer_id] = stream
         statistics: dict[str, Any] = {}
         post_copy = offer.post_copy
@@ -427,9 +404,9 @@ class MigrationManager:
             else:
                 statistics["downtime"] += time.monotonic() - handoff_time
             self._report_phase(process, "arrived", statistics)
-        except Exception as error:  # its source waits for an answer
+        except Exception as error:
             if registry.processes.pop(offer.name, None) is not None or statistics:
-                # Its source may have left it to the scheduler already.
+                # After a handoff, the source waits for the scheduler, which must learn of the failure.
                 self._report_failure(offer.transfer_id, str(error))
             await registry.remove(offer.name)
             if page_relay is not None:
@@ -440,18 +417,18 @@ class MigrationManager:
         finally:
             self._transfers.pop(offer.transfer_id, None)
         if page_relay is None:
-            with contextlib.suppress(MigrationError):  # else the source hears it from the scheduler
-                await registry.run_in_thread(lambda: stream.send_message(spoken=True))
+            with log_and_suppress(MigrationError):  # The scheduler also informs the source.
+                await registry.run_in_thread(stream.send_message)
         else:
             await page_relay
-        with contextlib.suppress(MigrationError):
+        with log_and_suppress(MigrationError):
             complete = await registry.run_in_thread(helper.release, offer.name)
             if process.awaiting_pages and complete:
                 self._finish_post_copy(process, statistics)
         process.image_lock.release()
 
-    def _finish_post_copy(self, process: ManagedProcess, statistics: dict[str, Any]) -> None:
-        """All of a capsule's memory has followed it: it needs its source no more."""
+    def _finish_post_copy(self, process: ManagedProcess, statistics: dict[str, object]) -> None:
+        """Report that the process has all its pages and no longer depends on the source."""
         process.awaiting_pages = False
         try:
             self._report_phase(process, "arrived", statistics | {"post_copy": False})
@@ -460,31 +437,28 @@ class MigrationManager:
                 process.transfer_id = ""
 
     async def _authorize(self, offer: TransferOffer, source: str) -> PrepareMigration:
-        """Let no capsule in that the driver has not announced: an image is code, and says what it may do."""
+        """Return the driver's announcement of an offer. Restoring runs code, so unannounced offers are rejected."""
         try:
-            announcement = await asyncio.wait_for(
-                asyncio.shield(self._get_announcement(offer.transfer_id)), ANNOUNCEMENT_TIMEOUT
-            )
+            async with asyncio.timeout(ANNOUNCEMENT_TIMEOUT):
+                announcement = await asyncio.shield(self._get_announcement(offer.transfer_id))
         except TimeoutError:
             raise MigrationError(f"the driver has not announced {offer.name}") from None
         if (announcement.source, announcement.name) != (source, offer.name):
             raise MigrationError(f"the driver has announced {announcement.name} from {announcement.source}")
         del self._announcements[offer.transfer_id]
-        # It may come back before the copy that it left here is gone, or from elsewhere when its last source has failed.
+        if announcement.snapshot_only:
+            return announcement
+        # An earlier copy, or a failed transfer of the same process, may not be cleaned up yet.
         registry, deadline = self.registry, time.monotonic() + ANNOUNCEMENT_TIMEOUT
-        while not announcement.snapshot_only and offer.name in (
-            *registry.processes,
-            *registry.removing,
-            *self._incoming,
-        ):
+        while offer.name in (*registry.processes, *registry.removing, *self._incoming):
             previous = registry.processes.get(offer.name)
             if time.monotonic() > deadline or (previous is not None and not previous.migrated):
-                raise MigrationError(f"{offer.name} is here already")
+                raise MigrationError(f"process {offer.name} is already on this node")
             await asyncio.sleep(0.01)
         return announcement
 
-    def _report_phase(self, process: ManagedProcess, phase: str, statistics: dict[str, Any]) -> None:
-        """Tell the driver how a move stands; it decides from then on, so it must hear it."""
+    def _report_phase(self, process: ManagedProcess, phase: str, statistics: dict[str, object]) -> None:
+        """Send a status that the scheduler must act on. The migration fails if the driver is disconnected."""
         process.last_status = MigrationStatus(transfer_id=process.transfer_id, phase=phase, data=statistics)
         if not self._agent.send_to_driver(process.last_status):
             raise MigrationError("there is no connection to the driver")
@@ -492,7 +466,7 @@ class MigrationManager:
     def _adopt(self, name: str) -> None:
         process = self.registry.processes.get(name)
         if process is None or not process.held:
-            exited = ProcessExited(name=name, code=1, text="it is not here, or no longer")
+            exited = ProcessExited(name=name, code=1, text="the migrated process is not on this node")
             self._agent.send_to_worker(exited)
             return
         self.registry.finish_migration(process)

@@ -1,4 +1,4 @@
-"""The movable capsules that are on this machine: started for its worker, one kept ready, frozen and ended with it."""
+"""Lifecycle of an agent's migratable task processes."""
 
 from __future__ import annotations
 
@@ -14,93 +14,90 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
 from random import Random
-from typing import Any, TypeVar
+from typing import TypeVar, TypeVarTuple
 
 from computemesh.node_agent.migration import MigrationError
 from computemesh.node_agent.migration.container.mounts import WORKER_MOUNT, ContainerConfig
 from computemesh.node_agent.migration.helper.client import HELPER_EXITED, HelperClient
 from computemesh.node_agent.migration.helper.protocol import TaskExited
 from computemesh.node_agent.migration.helper.settings import grant_access
-from computemesh.node_agent.platforms import processes
-from computemesh.node_agent.platforms.processes import KILL
+from computemesh.node_agent.platforms.processes import KILL, get_process_state
 from computemesh.protocol.agent import MigrationStatus
 from computemesh.protocol.base import Message, NodeEvent
 from computemesh.protocol.worker import ProcessExited, ProcessStarted
+from computemesh.utils.errors import log_and_suppress
 
-logger = logging.getLogger("computemesh.node_agent")
+logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
+Args = TypeVarTuple("Args")
 MIGRATED = "migrated"
-"""What the worker hears of a capsule that goes on elsewhere."""
+"""Exit reason for a process that continues on another node."""
 MAX_THREADS = 64
 
 
 @dataclass(frozen=True, slots=True)
 class AgentHooks:
-    """What a carrier needs of its agent."""
+    """Callbacks from the migration manager to the rest of the agent."""
 
     get_container: Callable[[], ContainerConfig | None]
-    """The house for capsules of the worker that runs now; None while there is none."""
+    """Returns None while no worker is running."""
     get_host: Callable[[], str]
-    """Under which address other nodes reach this one."""
+    """Returns the address at which other nodes reach this one."""
     send_to_driver: Callable[[Message], bool]
-    """Says whether it could be sent."""
+    """Returns False if the driver is disconnected."""
     send_to_worker: Callable[[Message], None]
     track: Callable[[int], None]
-    """Count this process and all below it as ours."""
+    """Counts a process tree toward the mesh's resource usage."""
     untrack: Callable[[int], None]
     apply_limits: Callable[[int], None]
-    """A capsule's first process is there: hold it to what the worker is held to."""
+    """Applies the worker's resource limits to a process."""
     get_free_memory: Callable[[], int]
-    """Bytes of the memory that is lent which nobody uses yet; takes a moment."""
+    """Returns the unused bytes of the memory allocation. Blocks."""
     get_rate_limit: Callable[[], float]
-    """Bits per second that the machine's owner lets tasks send; infinity: any."""
+    """Returns the owner's bandwidth limit in bits per second, or infinity."""
 
 
 @dataclass
 class ManagedProcess:
-    """One that is here. Its `transfer_id` is that of the move that it is on."""
+    """State of a migratable task process. `transfer_id` is set during a migration."""
 
     name: str
     pid: int
     transfer_id: str = ""
     held: bool = False
-    """It is stopped because it moves; nobody but the move may let it go on."""
+    """Suspended by a migration or snapshot. Nothing else may resume it."""
     arrived: bool = False
-    """It came from another node, and has not gone on yet."""
+    """Restored on this node, but not yet adopted by the worker."""
     post_copy_attempted: bool = False
-    """It has tried to leave without its memory: should it be here yet, it takes that along the next time."""
+    """If set, a retry from this node transfers all memory before the handoff."""
     awaiting_pages: bool = False
-    """It came without its memory, which follows it: till all is there the move is not over."""
+    """An incoming post-copy migration is incomplete."""
     paused: bool = False
-    """Somebody lets it stand still; that ends with its leaving for another node."""
+    """Paused by a user. The pause does not carry over to another node."""
     migrated: bool = False
-    """It goes on at another node."""
+    """Replaced by a copy on another node."""
     needs_gpu_restore: bool = False
-    """What it has on GPUs may have been taken from it, to be saved."""
+    """A dump may have moved the GPU state to host memory."""
     last_status: MigrationStatus | None = None
-    """What the driver was told of its move last."""
+    """Sent again when the driver reconnects."""
     image_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
-    """Held by the move that uses the folder of its images: it may have to leave again before they are removed."""
+    """Guards the CRIU image directory. A migration can start before the previous one has cleaned up."""
 
 
 def has_exited(pid: int) -> bool:
-    """Return whether a process is gone, or waits to be."""
-    return processes.get_process_state(pid) in "ZXx"
+    """Return whether a process is gone or a zombie."""
+    return get_process_state(pid) in "ZXx"
 
 
 def check_alive(process: ManagedProcess) -> None:
-    """Let a capsule that has just come pass.
-
-    Raises:
-        MigrationError: it has ended already, and that was told before it was known.
-    """
+    """Raise `MigrationError` if a restored process exited before it was registered."""
     if has_exited(process.pid):
-        raise MigrationError("it ended as it arrived")
+        raise MigrationError("the process exited right after it was restored")
 
 
 class ProcessRegistry:
-    """The capsules of one agent; all methods are called on its loop."""
+    """Starts, suspends and kills processes through the helper. Call its methods on the agent's event loop."""
 
     def __init__(self, agent: AgentHooks, random: Random) -> None:
         self._agent, self._random = agent, random
@@ -110,24 +107,23 @@ class ProcessRegistry:
         """Whether the agent runs as root."""
         self.processes: dict[str, ManagedProcess] = {}
         self.removing: Counter[str] = Counter()
-        """Names whose last capsule here is not all gone yet."""
+        """Pending removals by process name."""
         self.suspended = False
         self._warm: ManagedProcess | None = None
         self._refilling = False
         self._helper: HelperClient | None = None
-        self._threads = ThreadPoolExecutor(MAX_THREADS, thread_name_prefix="carrier")
+        self._threads = ThreadPoolExecutor(MAX_THREADS, thread_name_prefix="migration")
         self._tasks: set[asyncio.Task[None]] = set()
 
     def list_processes(self) -> list[ManagedProcess]:
-        """Return all capsules, the one that waits too."""
+        """Return all processes, including the warm one."""
         return [*self.processes.values(), *([self._warm] if self._warm is not None else [])]
 
-    # ------------------------------------------------------------ for the worker
-
     async def start(self, name: str) -> None:
-        """Give the worker a capsule in the folder `name`, and have the next one ready."""
+        """Give the worker a process called `name`, and start a warm process for the next task."""
         try:
-            helper, (warm, self._warm) = self.get_helper(), (self._warm, None)
+            helper = self.get_helper()
+            warm, self._warm = self._warm, None
             if warm is not None:
                 await self.run_in_thread(helper.rename, warm.name, name)
                 warm.name = name
@@ -137,8 +133,8 @@ class ProcessRegistry:
             return
         self._agent.send_to_worker(ProcessStarted(name=name))
         if has_exited(self.processes[name].pid):
-            # Its end may have been told before it was known here.
-            self._on_exit(TaskExited(name, 1, 0.0), "it ended as it started")
+            # The exit notification may have arrived before the process was registered.
+            self._on_exit(TaskExited(name, 1, 0.0), "the process exited during startup")
         await self._refill()
 
     async def _launch(self, helper: HelperClient, name: str) -> ManagedProcess:
@@ -155,49 +151,46 @@ class ProcessRegistry:
         try:
             self._warm = await self._launch(self.get_helper(), f"m-{self._random.getrandbits(32):08x}")
         except MigrationError as error:
-            logger.warning("no movable capsule is ready: %s", error)
+            logger.warning("Cannot start a warm migratable process: %s", error)
         finally:
             self._refilling = False
 
     def signal(self, name: str, signum: int) -> None:
-        """Interrupt a capsule's task, or end the capsule."""
+        """Interrupt a task on SIGINT, or remove its process on SIGKILL. Other signals are ignored."""
         process = self.processes.get(name)
         if signum == KILL:
             self.create_task(self.remove(name))
         elif process is not None and signum == signal.SIGINT and self._helper is not None:
             self._helper.interrupt(name)
 
-    def remove(self, name: str) -> Coroutine[Any, Any, None]:
-        """End a capsule, and remove all that is left of it; until then nothing else may have its name."""
+    def remove(self, name: str) -> Coroutine[object, None, None]:
+        """Kill a process and delete its files. The name is reserved from this call until the coroutine finishes."""
         self.removing[name] += 1
         return self._remove(name)
 
     async def _remove(self, name: str) -> None:
         try:
-            await self._remove_all_of(name)
+            if self._helper is not None:
+                with log_and_suppress(MigrationError):
+                    await self.run_in_thread(self._helper.remove, name)
+                    return
+            # The processes exited with the helper, so only files remain.
+            if (container := self._agent.get_container()) is not None:
+                directory = Path(container.tasks_directory, name)
+                await self.run_in_thread(lambda: shutil.rmtree(directory, ignore_errors=True))
         finally:
             self.removing -= Counter([name])
 
-    async def _remove_all_of(self, name: str) -> None:
-        if self._helper is not None:
-            with contextlib.suppress(MigrationError):
-                await self.run_in_thread(self._helper.remove, name)
-                return
-        # The helper has ended, and all processes with it.
-        container = self._agent.get_container()
-        if container is not None:
-            await self.run_in_thread(lambda: shutil.rmtree(Path(container.tasks_directory, name), ignore_errors=True))
-
     def finish_migration(self, process: ManagedProcess) -> None:
-        """Let a capsule go on that a move had stopped, unless the machine's owner is there."""
-        # What came may have to be said again; who stayed has nothing more to say.
+        """Reset the migration state of a process that continues on this node, and release its hold."""
+        # Only the target may have to resend its status.
         process.last_status = process.last_status if process.arrived else None
         process.transfer_id = process.transfer_id if process.awaiting_pages else ""
         process.arrived = False
         self.release_hold(process)
 
     def release_hold(self, process: ManagedProcess) -> None:
-        """Let a capsule go on that stood still to be saved, unless the machine's owner is there."""
+        """Resume a dumped or restored process, unless it is paused or the node is suspended."""
         process.held = False
         if self.suspended or process.paused:
             self._suspend([process])
@@ -205,7 +198,7 @@ class ProcessRegistry:
             self._resume(process)
 
     def set_paused(self, name: str, paused: bool) -> None:
-        """Have a capsule stand still because somebody says so, or no longer; moves and the owner come first."""
+        """Pause or unpause a process for a user. A hold or a node suspension takes precedence."""
         process = self.processes.get(name)
         if process is None:
             return
@@ -217,7 +210,7 @@ class ProcessRegistry:
                 self._resume(process)
 
     def _suspend(self, processes: Iterable[ManagedProcess]) -> None:
-        if self._helper is not None:  # with it all capsules have ended
+        if self._helper is not None:
             for process in processes:
                 self._helper.suspend(process.name)
 
@@ -229,7 +222,7 @@ class ProcessRegistry:
                 self.create_task(self._restore_gpu(self._helper, process))
 
     def kill(self, process: ManagedProcess) -> None:
-        """End a capsule's processes."""
+        """Kill all processes in a container."""
         if self._helper is not None:
             self._helper.kill(process.name)
 
@@ -237,19 +230,17 @@ class ProcessRegistry:
         try:
             await self.run_in_thread(helper.restore_gpu, process.name)
         except MigrationError as error:
-            # It would wait for its GPU for ever; so it begins anew.
+            # The task would wait for its GPU forever, so it must restart.
             helper.kill(process.name)
-            self._on_exit(TaskExited(process.name, -KILL, 0.0), f"it did not get its GPU back: {error}")
-
-    # ------------------------------------------------------------ for the machine's owner
+            self._on_exit(TaskExited(process.name, -KILL, 0.0), f"cannot restore the GPU state: {error}")
 
     def suspend(self) -> None:
-        """Stop all at once; those that move stand still already."""
+        """Suspend all processes. Held processes are suspended already."""
         self.suspended = True
         self._suspend(process for process in self.list_processes() if not process.held)
 
     def resume(self) -> None:
-        """Let all go on but those that move."""
+        """Resume the processes that are neither held nor paused."""
         self.suspended = False
         for process in self.list_processes():
             if not process.held and not process.paused:
@@ -257,32 +248,26 @@ class ProcessRegistry:
         if self.processes:
             self.create_task(self._refill())
 
-    # ------------------------------------------------------------ the helper
-
     def get_helper(self) -> HelperClient:
-        """Return the helper of the worker that runs now, started when it is first needed.
-
-        Raises:
-            MigrationError: there is no worker, or no CRIU.
-        """
+        """Return the current worker's helper, connecting on first use. Raise `MigrationError` if there is none."""
         if self._helper is not None:
             return self._helper
         container = self._agent.get_container()
         if container is None or not self.available:
-            raise MigrationError("this machine moves no tasks now")
+            raise MigrationError("migration is currently unavailable on this node")
         loop = asyncio.get_running_loop()
 
         def call_soon(function: Callable[..., None], *arguments: object) -> None:
-            with contextlib.suppress(RuntimeError):  # the agent has ended
+            with contextlib.suppress(RuntimeError):  # The event loop is closed.
                 loop.call_soon_threadsafe(function, *arguments)
 
         try:
-            # What users upload lies there.
+            # The worker's directory contains the modules from `Client.upload_file`.
             for bind in container.binds:
                 if bind.target == WORKER_MOUNT:
                     grant_access(Path(bind.source), container.uid, os.R_OK | os.X_OK)
         except OSError as error:
-            logger.warning("tasks that may travel do not see modules that are uploaded: %s", error)
+            logger.warning("Migratable tasks cannot access uploaded modules: %s", error)
         helper = self._helper = HelperClient(
             container,
             self.privileged,
@@ -309,7 +294,7 @@ class ProcessRegistry:
             self.create_task(self.remove(exited.name))
 
     def _on_helper_exit(self, helper: HelperClient) -> None:
-        """The helper has ended; unless that was our wish, end what it has left to us, and tell the worker."""
+        """Kill the processes of a helper that exited unexpectedly, and notify the worker."""
         if self._helper is not helper:
             return
         logger.warning("The migration helper has exited. Its tasks will be restarted.")
@@ -318,11 +303,11 @@ class ProcessRegistry:
         for process in self.list_processes():
             with contextlib.suppress(OSError):
                 os.kill(process.pid, KILL)
-            # No task is to blame: theirs begin anew.
+            # With a reason, the exit does not count as a failure of the task.
             self._on_exit(TaskExited(process.name, -KILL, 0.0), HELPER_EXITED)
 
     async def kill_all(self) -> None:
-        """End all: their worker has ended."""
+        """Close the helper session, which kills all processes."""
         helper, self._helper = self._helper, None
         if helper is not None:
             await self.run_in_thread(helper.close)
@@ -331,16 +316,14 @@ class ProcessRegistry:
         self._warm, self.suspended = None, False
 
     async def close(self) -> None:
-        """End for good."""
+        """Kill all processes and cancel background work."""
         await self.kill_all()
         for task in self._tasks:
             task.cancel()
         self._threads.shutdown(wait=False, cancel_futures=True)
 
-    # ------------------------------------------------------------ work beside the loop
-
-    def create_task(self, coroutine: Coroutine[Any, Any, None]) -> None:
-        """Do something in the background."""
+    def create_task(self, coroutine: Coroutine[object, None, None]) -> None:
+        """Run a coroutine in the background until it finishes or the registry closes."""
         task = asyncio.get_running_loop().create_task(coroutine)
         self._tasks.add(task)
         task.add_done_callback(self._on_task_done)
@@ -348,8 +331,8 @@ class ProcessRegistry:
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
-            logger.error("movable capsules: %s: %s", type(error).__name__, error, exc_info=error)
+            logger.error("A background migration operation failed", exc_info=error)
 
-    async def run_in_thread(self, function: Callable[..., T], *arguments: Any) -> T:
-        """Wait for something that blocks."""
+    async def run_in_thread(self, function: Callable[[*Args], T], *arguments: *Args) -> T:
+        """Run a blocking function in the migration thread pool."""
         return await asyncio.get_running_loop().run_in_executor(self._threads, function, *arguments)

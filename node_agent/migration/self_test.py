@@ -1,6 +1,6 @@
-"""Finds out whether this machine can move running tasks: by saving a process here, and making it anew.
+"""Test whether this machine supports migration, by dumping and restoring a small process.
 
-CRIU's own check says that all is well where it then cannot save a process with a socket.
+``criu check`` is not enough: it passes on systems where CRIU cannot dump a process that has a socket.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from computemesh.node_agent.migration.helper.settings import INSTALL_DIRECTORY, 
 from computemesh.node_agent.platforms.processes import LINUX, get_process_state
 from computemesh.sandbox.layers import Layer, Sandbox
 from computemesh.security.credentials import write_private
+from computemesh.utils.errors import log_and_suppress
 
 PROCESS_NAME = "m-00000000"
 HEARTBEAT_SCRIPT = """
@@ -42,39 +43,33 @@ HEARTBEAT_TIMEOUT = 10.0
 
 @dataclass(frozen=True, slots=True)
 class MigrationSupport:
-    """By what this machine moves tasks, and how long it took with a small process, in seconds."""
+    """Result of a successful self-test."""
 
     criu_version: str
     task_uid: int
-    """Who capsules are."""
     dump_seconds: float
     restore_seconds: float
     gpu_support: str = ""
-    """Whether tasks that use its GPUs can move, in words."""
+    """A sentence for ``mesh doctor`` on whether GPU tasks can migrate."""
 
 
 def run(sandbox: Sandbox, refresh: bool = False) -> MigrationSupport:
-    """Return by what this machine moves tasks that are confined like `sandbox`.
+    """Test migration for tasks in `sandbox`, and raise `MigrationError` if it does not work.
 
-    How the trial went is remembered until the machine boots or what moves them changes, but for who asks `anew`.
-
-    Raises:
-        MigrationError: it cannot, and why.
+    The outcome is cached until the machine or the migration service restarts. `refresh` ignores the cache.
     """
     if reason := _find_missing_prerequisite():
         raise MigrationError(reason)
     if sandbox.layer is Layer.OFF:
-        raise MigrationError("tasks are not confined here (computemesh.agent.sandbox)")
+        raise MigrationError("migration requires the sandbox, which is disabled by computemesh.agent.sandbox")
     cache_key = [_get_boot_id(), socket_path().stat().st_mtime_ns, str(sandbox.layer)]
     cache_path = (private_directory() or get_install_directory().parent) / "migration-self-test.json"
-    try:
+    with log_and_suppress(OSError, ValueError, KeyError, TypeError):  # The cache is missing or has another format.
         cached = json.loads(cache_path.read_text("utf-8"))
-        if cached["about"] == cache_key and not refresh:
-            if cached["why"]:
-                raise MigrationError(f"{cached['why']} (found earlier: `mesh doctor` tries again)")
-            return MigrationSupport(**cached["ability"])
-    except (OSError, ValueError, KeyError, TypeError):
-        pass  # never tried, or by another version
+        if cached["key"] == cache_key and not refresh:
+            if cached["error"]:
+                raise MigrationError(f"{cached['error']} (cached result; run `mesh doctor` to test again)")
+            return MigrationSupport(**cached["support"])
     support, reason = None, ""
     try:
         support = _probe(sandbox)
@@ -82,23 +77,23 @@ def run(sandbox: Sandbox, refresh: bool = False) -> MigrationSupport:
         reason = str(error)
         raise
     finally:
-        entry = {"about": cache_key, "why": reason, "ability": support and asdict(support)}
+        entry = {"key": cache_key, "error": reason, "support": support and asdict(support)}
         write_private(cache_path, json.dumps(entry).encode())
     return support
 
 
 def can_install_criu() -> bool:
-    """Return whether all that could be missing is a CRIU that works here."""
+    """Return whether this process is root and all prerequisites other than CRIU are met."""
     return not _find_missing_prerequisite() and os.geteuid() == 0
 
 
 def _find_missing_prerequisite() -> str:
     if not LINUX:
-        return "only Linux can save running processes"
+        return "migration requires Linux"
     if not config.get("agent.migration"):
-        return "its owner has turned that off (computemesh.agent.migration)"
+        return "migration is disabled by computemesh.agent.migration"
     if not Path("/proc/self/ns/time").exists():
-        return "this machine's kernel has no clock for each process (time namespaces, Linux 5.6)"
+        return "migration requires time namespaces (Linux 5.6 or later)"
     if os.access(socket_path(), os.F_OK):
         return ""
     if INSTALL_DIRECTORY.exists():
@@ -112,13 +107,13 @@ def _find_missing_prerequisite() -> str:
 
 
 def _probe(sandbox: Sandbox) -> MigrationSupport:
-    with tempfile.TemporaryDirectory(prefix="computemesh-trial-") as directory:
+    with tempfile.TemporaryDirectory(prefix="computemesh-self-test-") as directory:
         work = Path(directory, "work")
         for name in ("tasks", "worker"):
             (work / name).mkdir(parents=True)
         command = (sys.executable, "-I", "-S", "-c", HEARTBEAT_SCRIPT)
         container = configure_container(
-            replace(sandbox, work=work), Path(directory, "place"), DEFAULT_TASK_UID, os.environ, True, command
+            replace(sandbox, work=work), Path(directory, "container"), DEFAULT_TASK_UID, os.environ, True, command
         )
         ready: list[HelperReady] = []
         with closing(HelperClient(container, os.geteuid() == 0, on_ready=ready.append)) as helper:
@@ -130,7 +125,7 @@ def _time_dump_and_restore(helper: HelperClient, container: ContainerConfig) -> 
     heartbeat = Path(container.tasks_directory, PROCESS_NAME, OUTBOX_FILE)
     pid = helper.launch(PROCESS_NAME)
     if get_process_state(pid) == "X":
-        raise MigrationError("other users' processes cannot be seen here (/proc is mounted with hidepid)")
+        raise MigrationError("the agent cannot see task processes, because /proc is mounted with hidepid")
     _wait_for_heartbeat(heartbeat)
     os.close(helper.inspect(PROCESS_NAME)[1])
     dump_start = time.monotonic()
@@ -151,7 +146,7 @@ def _wait_for_heartbeat(heartbeat: Path) -> None:
     before, deadline = _get_mtime(heartbeat), time.monotonic() + HEARTBEAT_TIMEOUT
     while _get_mtime(heartbeat) == before:
         if time.monotonic() > deadline:
-            raise MigrationError("a process that was saved and made anew does not run")
+            raise MigrationError(f"the test process made no progress for {HEARTBEAT_TIMEOUT:g} s")
         time.sleep(0.002)
 
 

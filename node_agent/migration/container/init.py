@@ -1,7 +1,6 @@
-"""What runs in a movable capsule: a first process that waits, and below it the one that runs the task.
+"""PID 1 of a container: fork the task process and wait for it.
 
-The first process of a namespace is deaf to most signals and parent of all that is left behind, which no task expects
-to be; so it is another.
+The task cannot be PID 1 itself, because PID 1 ignores most signals and inherits all orphans.
 """
 
 from __future__ import annotations
@@ -12,14 +11,14 @@ import sys
 
 
 def main() -> None:
-    """Fork at once, while there is nothing yet that the first process would keep in memory."""
+    """Fork before importing anything else, so that the init process stays small."""
     task_pid = os.fork()
     if task_pid == 0:
         try:
             from computemesh.node_agent.executors.process.migratable_child import main as serve
 
             serve()
-        except BaseException:  # nothing may unwind into the frames above
+        except BaseException:  # The child must not run the parent's code.
             sys.excepthook(*sys.exc_info())
         os._exit(1)
     for signum in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
@@ -28,7 +27,7 @@ def main() -> None:
     while exited_pid != task_pid:
         exited_pid, status = os.wait()
     code = os.waitstatus_to_exitcode(status)
-    # It cannot end by a signal of its own, and says 128 and the signal instead.
+    # PID 1 cannot kill itself, so it reports signal N as 128 + N.
     os._exit(code if code >= 0 else 128 - code)
 
 

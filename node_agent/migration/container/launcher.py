@@ -1,8 +1,7 @@
-"""Starts one movable capsule for the mover: in namespaces of its own, with no right left that it does not need.
+"""Subprocess of the helper that starts one container without privileges.
 
-``python -m computemesh.node_agent.migration.container.launcher NAME``
-with a `House` in JSON on stdin; the process id, or why
-there is none, comes on stdout. The capsule is left to the mover, which is told of its end.
+It takes the process name as its argument and a JSON `ContainerConfig` on stdin, and prints ``{"pid": ...}`` or
+``{"error": ...}``. When it exits, the helper becomes the container's parent.
 """
 
 from __future__ import annotations
@@ -24,11 +23,11 @@ from computemesh.sandbox import seccomp
 from computemesh.sandbox.confinement import Confinement, drop_privileges, set_rlimits
 
 MIN_ERROR_FD = 100
-"""Of descriptors: below it is what the capsule gets."""
+"""Keeps the error pipe clear of the descriptors that the container uses."""
 
 
 def main() -> None:
-    """Start the capsule, say how that went, and end."""
+    """Start the container and print the result."""
     container = msgspec.json.decode(sys.stdin.buffer.read(), type=ContainerConfig)
     read_fd, write_fd = os.pipe()
     namespaces.unshare(namespaces.CLONE_NEWPID | namespaces.CLONE_NEWNS | namespaces.CLONE_NEWIPC)
@@ -36,7 +35,7 @@ def main() -> None:
     if pid == 0:
         _exec_in_container(container, sys.argv[1], fcntl.fcntl(write_fd, fcntl.F_DUPFD_CLOEXEC, MIN_ERROR_FD))
     os.close(write_fd)
-    # Nothing comes where the program has started: then the kernel closes the other end.
+    # A successful exec closes the pipe without writing to it.
     with os.fdopen(read_fd, "rb") as error_pipe:
         error = error_pipe.read().decode(errors="replace")
     sys.stdout.write(json.dumps({"error": error} if error else {"pid": pid}))
@@ -47,7 +46,7 @@ def _exec_in_container(container: ContainerConfig, name: str, error_pipe: int) -
         os.setsid()
         if container.lower_priority:
             lower_own_priority(container.dedicated)
-        # Found before the machine's folders are out of sight: what is seen then may be anybody's.
+        # Load these now. Inside the container, root could load code from paths that the user controls.
         seccomp.library()
         import_module("resource")
         enter(container, f"{container.tasks_directory}/{name}")
@@ -68,16 +67,16 @@ def _exec_in_container(container: ContainerConfig, name: str, error_pipe: int) -
         drop_privileges()
         if container.seccomp:
             seccomp.deny()
-        # What Python ignores its children would ignore too.
+        # Python ignores SIGPIPE, and exec would preserve that.
         signal.signal(signal.SIGPIPE, signal.SIG_DFL)
-        os.execve(container.command[0], container.command, container.environment)  # noqa: S606 - no shell is wanted
-    except BaseException as error:  # nothing may unwind into the launcher's own frames
+        os.execve(container.command[0], container.command, container.environment)  # noqa: S606
+    except BaseException as error:  # The child must not run the parent's code.
         os.write(error_pipe, f"{type(error).__name__}: {error}".encode())
     os._exit(1)
 
 
 def _open_standard_streams() -> None:
-    """Open the standard streams from inside: what was opened outside could not be saved."""
+    """Reopen the standard streams, because CRIU cannot dump files that were opened outside the container."""
     for target_fd, (path, flags) in enumerate((
         ("/dev/null", os.O_RDONLY),
         (f"{TASK_MOUNT}/{LOG_FILE}", os.O_WRONLY | os.O_APPEND),

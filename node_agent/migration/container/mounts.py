@@ -1,7 +1,7 @@
-"""The house of a movable capsule: mounts of its own, in which there is no more than the machine's other guests see.
+"""Configuration and file system of the container that a migratable task runs in.
 
-Every node builds it alike, so that a process finds after its move what it had before: the system's folders and Python's
-read-only, /proc, /dev and /dev/shm of its own, and `TASK`, its folder, which travels with it.
+The container exposes no more than the worker's sandbox. Its layout is the same on every node, so that paths stay valid
+after a migration: read-only system and Python directories, private /proc, /dev and /dev/shm, and the task directory.
 """
 
 from __future__ import annotations
@@ -21,15 +21,17 @@ from computemesh.node_agent.executors.process.channel import HOME_DIR, TMP_DIR, 
 from computemesh.node_agent.migration import MigrationError
 from computemesh.node_agent.migration.helper.settings import agent_tasks_directory
 from computemesh.node_agent.platforms.linux import namespaces
+from computemesh.node_agent.platforms.linux.namespaces import MS_BIND, MS_NODEV, MS_NOSUID, MS_RDONLY, MS_REMOUNT, mount
 from computemesh.node_agent.platforms.processes import KILL
 from computemesh.sandbox.layers import ETC, SYSTEM, Sandbox, editable_directories, gpu_devices
+from computemesh.utils.errors import log_and_suppress
 
 TASK_MOUNT = "/task"
-"""The capsule's folder as seen from inside."""
+"""The task directory, which migrates with the process."""
 WORKER_MOUNT = "/worker"
-"""The Dask worker's folder, with what users uploaded, as seen from inside."""
+"""The Dask worker's directory, which contains uploaded modules."""
 VENV_MOUNT = "/environment"
-"""Python's environment as seen from inside: each owner has it elsewhere, and tasks move between them."""
+"""The virtual environment, whose host path differs between nodes."""
 USR_SYMLINKS = ("/lib", "/lib32", "/lib64", "/libx32", "/bin", "/sbin")
 DEVICES = (("null", 3), ("zero", 5), ("full", 7), ("random", 8), ("urandom", 9))
 """Names and minor numbers of the kernel's memory devices."""
@@ -37,21 +39,29 @@ DEVICE_SYMLINKS = (
     ("fd", "/proc/self/fd"),
     *((name, f"/proc/self/fd/{n}") for n, name in enumerate(("stdin", "stdout", "stderr"))),
 )
+SYSTEM_BINDS = [path for path in SYSTEM if path not in ETC and not path.startswith(("/run/", "/var/"))]
+"""Host directories that are mounted in the container. Files in /etc are copied instead."""
+NETWORK_FILES = ("resolv.conf", "hosts")
+PATH_VARIABLES = ("PATH", "PYTHONPATH", "VIRTUAL_ENV", "LD_LIBRARY_PATH")
+INIT_COMMAND = (sys.executable, "-m", "computemesh.node_agent.migration.container.init", TASK_MOUNT)
+DEFAULT_TASK_UID = 65519
+"""Distributions do not assign this ID to an account."""
+PROCESS_NAME_PATTERN = re.compile(r"m-[0-9a-f]{8}")
+LOG_FILE = "log"
+"""Receives the output of file descriptors 1 and 2."""
 
 
 @cache
 def can_relocate_venv() -> bool:
-    """Return whether this Python has an environment that can be shown elsewhere than it is.
+    """Return whether Python runs in a virtual environment that can be mounted at `VENV_MOUNT`.
 
-    Not one within a source tree, which is shown too: CRIU makes one of two mounts that have files in common writable.
+    An environment inside a mounted source tree cannot, because CRIU restores one of two overlapping mounts as writable.
     """
-    return sys.prefix != sys.base_prefix and not any(
-        _is_within(sys.prefix, source) for source in editable_directories()
-    )
+    return sys.prefix != sys.base_prefix and not any(_is_within(sys.prefix, path) for path in editable_directories())
 
 
 def to_container_path(path: str) -> str:
-    """Return where a capsule sees what is at `place`, if that is in this Python's own environment."""
+    """Translate a host path. Only paths in the virtual environment change."""
     relocated = _is_within(path, sys.prefix) and can_relocate_venv()
     return VENV_MOUNT + path.removeprefix(sys.prefix) if relocated else path
 
@@ -60,20 +70,9 @@ def _is_within(path: str, directory: str) -> bool:
     return path == directory or path.startswith(f"{directory}/")
 
 
-INIT_COMMAND = (sys.executable, "-m", "computemesh.node_agent.migration.container.init", TASK_MOUNT)
-"""The program in a capsule."""
-SYSTEM_BINDS = [path for path in SYSTEM if path not in ETC and not path.startswith(("/run/", "/var/"))]
-"""What every capsule sees of its machine's folders; of /etc it has a copy."""
-DEFAULT_TASK_UID = 65519
-"""Who capsules are: the number of a user that no package and no person gets."""
-PATH_VARIABLES = ("PATH", "PYTHONPATH", "VIRTUAL_ENV", "LD_LIBRARY_PATH")
-NETWORK_FILES = ("resolv.conf", "hosts")
-"""Of /etc what is another on another network."""
-
-
 @dataclass(frozen=True, slots=True)
 class Bind:
-    """One folder or file of the machine, and where a capsule sees it."""
+    """A bind mount of the host path `source` at the container path `target`."""
 
     source: str
     target: str
@@ -82,30 +81,27 @@ class Bind:
 
 @dataclass(frozen=True, slots=True)
 class ContainerConfig:
-    """What the mover is told of the capsules that it starts. Sizes in bytes."""
+    """Settings for all containers of one worker. Sizes are in bytes."""
 
     runtime_directory: str
-    """A folder of the agent's, over which the mover has mounts of its own."""
+    """Mount point of the helper's private tmpfs, which holds the root file system and the CRIU images."""
     tasks_directory: str
-    """Where each capsule has its folder."""
+    """Parent of the task directories."""
     uid: int
-    """Who capsules are."""
+    """User and group ID of tasks."""
     worker_gid: int
-    """Who their worker is."""
     binds: tuple[Bind, ...]
     symlinks: tuple[tuple[str, str], ...]
-    """Names in the root folder that lead elsewhere, and where to."""
+    """Path and target of each symlink in the root directory."""
     environment: dict[str, str]
     command: tuple[str, ...]
     shm_size: int
-    """Of /dev/shm."""
     max_image_size: int
-    """What images of processes may take of the memory."""
+    """Memory limit for all CRIU images together."""
     max_open_files: int
     max_processes: int
     disk_limit: int
     seccomp: bool = True
-    """System calls are taken away, as from other guests."""
     dedicated: bool = False
     lower_priority: bool = True
 
@@ -119,7 +115,7 @@ def configure_container(
     command: tuple[str, ...],
     lower_priority: bool = True,
 ) -> ContainerConfig:
-    """Return the house for the capsules of a worker that lives in `sandbox`."""
+    """Derive a container configuration from the worker's sandbox."""
     limits = sandbox.limits
     return ContainerConfig(
         runtime_directory=str(runtime_directory),
@@ -142,25 +138,21 @@ def configure_container(
 
 
 def _build_environment(sandbox: Sandbox, agent_environment: Mapping[str, str]) -> dict[str, str]:
-    """Return the environment of a capsule's program."""
-    variables = sandbox.environment(agent_environment)
-    paths = {
-        name: os.pathsep.join(map(to_container_path, variables[name].split(os.pathsep)))
-        for name in PATH_VARIABLES
-        if name in variables
-    }
-    return {**variables, **paths, "HOME": f"{TASK_MOUNT}/home", "TMPDIR": f"{TASK_MOUNT}/tmp"}  # noqa: S108
+    variables = dict(sandbox.environment(agent_environment))
+    for name in variables.keys() & PATH_VARIABLES:
+        variables[name] = os.pathsep.join(map(to_container_path, variables[name].split(os.pathsep)))
+    return {**variables, "HOME": f"{TASK_MOUNT}/home", "TMPDIR": f"{TASK_MOUNT}/tmp"}  # noqa: S108
 
 
 def get_worker_tasks_path(container: ContainerConfig | None, sandbox: Sandbox) -> str:
-    """Return the folder in which a worker in `sandbox` sees the capsules of `house`; empty where there is none."""
+    """Return the path of `tasks_directory` inside the worker's sandbox, or an empty string without a container."""
     if container is None:
         return ""
     return sandbox.tasks if sandbox.root else container.tasks_directory
 
 
 def list_sandbox_binds(sandbox: Sandbox) -> tuple[Bind, ...]:
-    """Return what of this machine a capsule sees, parents first."""
+    """Return the bind mounts that expose the same paths as `sandbox`, parents first."""
     system = [path for path in sandbox.system if any(_is_within(path, top) for top in SYSTEM_BINDS)]
     readable = [path for path in (*system, *sandbox.readable) if to_container_path(path) == path]
     venv = (Bind(sys.prefix, VENV_MOUNT),) if to_container_path(sys.prefix) == VENV_MOUNT else ()
@@ -169,7 +161,7 @@ def list_sandbox_binds(sandbox: Sandbox) -> tuple[Bind, ...]:
 
 
 def select_binds(writable_by_path: Mapping[str, bool]) -> tuple[Bind, ...]:
-    """Return what shows those `wanted` places that are there, parents first; their values: writable."""
+    """Return bind mounts for the paths that exist and that no other mount covers, parents first."""
     binds: dict[str, Bind] = {}
     for source in sorted(writable_by_path):
         path = Path(source)
@@ -179,9 +171,9 @@ def select_binds(writable_by_path: Mapping[str, bool]) -> tuple[Bind, ...]:
 
 
 def _is_covered(path: str, writable: bool, binds: Mapping[str, Bind]) -> bool:
-    """Return whether `place` is seen as it should be as a part of a folder in `found`.
+    """Return whether a parent mount already exposes `path` with the same permissions.
 
-    CRIU makes a mount within another of the same disk writable, whatever it was.
+    A redundant mount is unsafe, because CRIU restores a nested mount of the same device as writable.
     """
     device = Path(path).stat().st_dev
     parents = [binds[str(parent)] for parent in Path(path).parents if str(parent) in binds]
@@ -189,12 +181,12 @@ def _is_covered(path: str, writable: bool, binds: Mapping[str, Bind]) -> bool:
 
 
 def list_system_symlinks() -> tuple[tuple[str, str], ...]:
-    """Return what in the machine's root folder leads into /usr."""
+    """Return the host's top-level symlinks, such as /bin, with their targets."""
     return tuple((path, str(Path(path).readlink())) for path in USR_SYMLINKS if Path(path).is_symlink())
 
 
 def kill_orphans(tasks: Path) -> None:
-    """End capsules of an agent that was killed together with its mover: those that still see a folder in `tasks`."""
+    """Kill the processes that have a directory in `tasks` mounted, after their agent and helper have crashed."""
     task_stats = [directory.lstat() for directory in tasks.glob("m-*")]
     for process in Path("/proc").iterdir() if task_stats else ():
         if process.name.isdigit():
@@ -204,27 +196,22 @@ def kill_orphans(tasks: Path) -> None:
                     os.kill(int(process.name), KILL)
 
 
-# ---------------------------------------------------------------- the mover's part
-
-
 def build_root(container: ContainerConfig) -> None:
-    """Leave the machine's mounts, and lay the ground for all capsules in memory that is gone with this process."""
+    """Move the helper to a new mount namespace and build the containers' root file system in a tmpfs."""
     namespaces.unshare(namespaces.CLONE_NEWNS)
-    # What is mounted on the machine later is seen here too, and nothing of ours there.
-    namespaces.mount("", "/", flags=namespaces.MS_REC | namespaces.MS_SLAVE)
+    # Mounts propagate from the host, but not to it.
+    mount("", "/", flags=namespaces.MS_REC | namespaces.MS_SLAVE)
     runtime_directory = Path(container.runtime_directory)
     runtime_directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     options = f"mode=700,size={container.max_image_size}"
     try:
-        # Large pages: a process is saved into them in half the time.
-        namespaces.mount(
-            "tmpfs", container.runtime_directory, "tmpfs", namespaces.MS_NOSUID, f"{options},huge=within_size"
-        )
-    except OSError:  # this kernel has none for files
-        namespaces.mount("tmpfs", container.runtime_directory, "tmpfs", namespaces.MS_NOSUID, options)
+        # Huge pages halve the time of a dump.
+        mount("tmpfs", container.runtime_directory, "tmpfs", MS_NOSUID, f"{options},huge=within_size")
+    except OSError:  # The kernel has no huge pages for tmpfs.
+        mount("tmpfs", container.runtime_directory, "tmpfs", MS_NOSUID, options)
     if Path("/run").stat().st_dev == Path("/").stat().st_dev:
-        # CRIU keeps what it has found out of the kernel there, if it is gone when the machine starts anew.
-        namespaces.mount("tmpfs", "/run", "tmpfs", namespaces.MS_NOSUID | namespaces.MS_NODEV, "mode=755,size=1m")
+        # CRIU caches its kernel feature checks only if /run is a tmpfs.
+        mount("tmpfs", "/run", "tmpfs", MS_NOSUID | MS_NODEV, "mode=755,size=1m")
     root = runtime_directory / "root"
     for name in ("proc", "dev", "etc", "var/tmp", TASK_MOUNT[1:]):
         (root / name).mkdir(parents=True)
@@ -232,16 +219,15 @@ def build_root(container: ContainerConfig) -> None:
         _create_mount_point(Path(f"{root}{bind.target}"), Path(bind.source).is_dir())
     for name, target in (("/tmp", f"{TASK_MOUNT}/tmp"[1:]), ("/run", f"{TASK_MOUNT}/tmp"[1:]), *container.symlinks):  # noqa: S108
         link = Path(f"{root}{name}")
-        if not link.exists():  # something of the machine's may be shared from below it
+        if not link.exists():  # A bind mount may need a real directory here.
             link.symlink_to(target)
     _copy_etc(root)
     _create_devices(runtime_directory / "dev")
     (runtime_directory / "images").mkdir(mode=0o700)
-    namespaces.mount(str(root), str(root), flags=namespaces.MS_BIND)
+    mount(str(root), str(root), flags=MS_BIND)
 
 
 def _create_mount_point(mount_point: Path, is_directory: bool) -> None:
-    """Make what a mount needs to be laid over."""
     if is_directory:
         mount_point.mkdir(parents=True, exist_ok=True)
     else:
@@ -252,7 +238,7 @@ def _create_mount_point(mount_point: Path, is_directory: bool) -> None:
 def _copy_etc(root: Path) -> None:
     for path in ETC:
         source, target = Path(path), Path(f"{root}{path}")
-        with suppress(OSError, shutil.Error):
+        with log_and_suppress(OSError, shutil.Error):
             target.parent.mkdir(parents=True, exist_ok=True)
             if source.is_dir():
                 shutil.copytree(source, target, symlinks=True)
@@ -261,9 +247,9 @@ def _copy_etc(root: Path) -> None:
 
 
 def refresh_network(container: ContainerConfig) -> None:
-    """Let capsules know by which servers and names this machine finds others now."""
+    """Update the containers' copy of the DNS settings, which change when the host switches networks."""
     for name in NETWORK_FILES:
-        with suppress(OSError):
+        with log_and_suppress(OSError):
             contents = Path("/etc", name).read_bytes()
             copy = Path(container.runtime_directory, "root", "etc", name)
             if copy.read_bytes() != contents:
@@ -285,7 +271,6 @@ def _create_devices(directory: Path) -> None:
 
 
 def _copy_device(device: Path, copy: Path) -> None:
-    """Let tasks use a GPU: they stay on its machine as long as they do."""
     status = device.stat()
     if device.is_dir():
         copy.mkdir()
@@ -296,70 +281,43 @@ def _copy_device(device: Path, copy: Path) -> None:
         os.chown(copy, status.st_uid, status.st_gid)
 
 
-# ---------------------------------------------------------------- one capsule's part
-
-
 def enter(container: ContainerConfig, directory: str) -> None:
-    """Move this process, the first of its namespaces, into a house whose `TASK` is `folder`."""
+    """Mount the container's file system, with `directory` at `TASK_MOUNT`, and make it this process's root."""
     root = f"{container.runtime_directory}/root"
-    namespaces.mount("", "/", flags=namespaces.MS_REC | namespaces.MS_PRIVATE)
+    mount("", "/", flags=namespaces.MS_REC | namespaces.MS_PRIVATE)
     private_binds = (Bind(f"{container.runtime_directory}/dev", "/dev"), Bind(directory, TASK_MOUNT, writable=True))
     for bind in (*container.binds, *private_binds):
         mount_point = f"{root}{bind.target}"
-        namespaces.mount(bind.source, mount_point, flags=namespaces.MS_BIND)
-        namespaces.mount("", mount_point, flags=_get_mount_flags(bind) | namespaces.MS_BIND | namespaces.MS_REMOUNT)
-    flags = namespaces.MS_NOSUID | namespaces.MS_NODEV
-    namespaces.mount("proc", f"{root}/proc", "proc", flags | namespaces.MS_NOEXEC)
-    # Read-only for this mount alone: much of the machine can be set through it, and root needs no capability for that.
-    namespaces.mount(
-        "",
-        f"{root}/proc",
-        flags=flags | namespaces.MS_NOEXEC | namespaces.MS_RDONLY | namespaces.MS_BIND | namespaces.MS_REMOUNT,
-    )
-    namespaces.mount("tmpfs", f"{root}/dev/shm", "tmpfs", flags, f"mode=1777,size={container.shm_size}")  # noqa: S108
-    namespaces.mount("", root, flags=flags | namespaces.MS_RDONLY | namespaces.MS_BIND | namespaces.MS_REMOUNT)
+        mount(bind.source, mount_point, flags=MS_BIND)
+        mount("", mount_point, flags=_get_mount_flags(bind) | MS_BIND | MS_REMOUNT)
+    flags = MS_NOSUID | MS_NODEV
+    mount("proc", f"{root}/proc", "proc", flags | namespaces.MS_NOEXEC)
+    # A writable /proc would let user ID 0 change kernel settings without any capability.
+    mount("", f"{root}/proc", flags=flags | namespaces.MS_NOEXEC | MS_RDONLY | MS_BIND | MS_REMOUNT)
+    mount("tmpfs", f"{root}/dev/shm", "tmpfs", flags, f"mode=1777,size={container.shm_size}")  # noqa: S108
+    mount("", root, flags=flags | MS_RDONLY | MS_BIND | MS_REMOUNT)
     namespaces.pivot_root(root)
 
 
 def _get_mount_flags(bind: Bind) -> int:
-    devices = 0 if bind.target == "/dev" else namespaces.MS_NODEV
-    return namespaces.MS_NOSUID | devices | (0 if bind.writable else namespaces.MS_RDONLY)
+    devices = 0 if bind.target == "/dev" else MS_NODEV
+    return MS_NOSUID | devices | (0 if bind.writable else MS_RDONLY)
 
 
 def list_external_mounts(container: ContainerConfig, directory: str) -> dict[str, str]:
-    """Return what of a capsule's mounts is not CRIU's to save: where it is seen, and what is to be there here."""
-    return {
-        **{bind.target: bind.source for bind in container.binds},
-        "/dev": f"{container.runtime_directory}/dev",
-        TASK_MOUNT: directory,
-    }
-
-
-# The folder through which a movable capsule and its worker speak (`capsule_files`), made so that it can travel.  Each
-# writes what is its own there, and neither can put anything else in the place of a file that the other opens.
-
-
-PROCESS_NAME_PATTERN = re.compile(r"m-[0-9a-f]{8}")
-LOG_FILE = "log"
-"""What the process itself writes, beneath Python."""
+    """Return the host path of each mount that CRIU must not dump, by container path."""
+    binds = {bind.target: bind.source for bind in container.binds}
+    return {**binds, "/dev": f"{container.runtime_directory}/dev", TASK_MOUNT: directory}
 
 
 def validate_name(name: str) -> None:
-    """Let no other name than a capsule's pass: paths are made of it.
-
-    Raises:
-        MigrationError: it is none.
-    """
+    """Raise `MigrationError` unless `name` is a process name, and therefore safe to use in a path."""
     if not PROCESS_NAME_PATTERN.fullmatch(name):
-        raise MigrationError(f"{name!r} is no capsule's name")
+        raise MigrationError(f"invalid process name {name!r}")
 
 
 def create_task_directory(container: ContainerConfig, name: str) -> Path:
-    """Make the folder of a new capsule.
-
-    Raises:
-        OSError: it cannot be made, or is there.
-    """
+    """Create the directory of a new process, with the files through which it communicates with the worker."""
     directory = Path(container.tasks_directory, name)
     directory.mkdir(mode=0o700)
     create_channel_files(directory)
@@ -369,9 +327,12 @@ def create_task_directory(container: ContainerConfig, name: str) -> Path:
 
 
 def set_ownership(container: ContainerConfig, directory: Path) -> None:
-    """Give the capsule what is its alone, and the folder itself to neither it nor its worker."""
+    """Make the task the owner of its home and temporary directories.
+
+    Root owns `directory` itself, so that neither the task nor the worker can replace a file that the other opens.
+    """
     for name in (HOME_DIR, TMP_DIR):
-        # By descriptors: whatever is renamed meanwhile, nothing outside of the folder changes its owner.
+        # With directory descriptors, a concurrent rename cannot redirect chown to other files.
         for _, subdirectories, files, dir_fd in os.fwalk(directory / name):
             os.fchown(dir_fd, container.uid, container.uid)
             for entry in (*subdirectories, *files):

@@ -1,7 +1,7 @@
-"""Looks at processes that CRIU has made from another machine's images, before any of them runs.
+"""Verify the sandbox of a restored process before it runs.
 
-An image says who its processes are, what they may do and what is mounted for them, and CRIU, which is root, does as it
-says. So what came of it is compared with what a capsule started here would be.
+CRIU runs as root and restores any credentials and mounts that the images specify. The result must match a container
+started on this node. The ``find_*`` functions describe the first violation, or return an empty string.
 """
 
 from __future__ import annotations
@@ -18,21 +18,17 @@ from computemesh.node_agent.migration.container.mounts import ContainerConfig, l
 from computemesh.node_agent.platforms.processes import walk_tree
 from computemesh.sandbox import seccomp
 
-# Which system calls another process may use, as the kernel itself says: the programs that filter a thread's.
-
-
+CAPABILITY_SETS = ("CapInh", "CapPrm", "CapEff", "CapBnd", "CapAmb")
+PRIVATE_MOUNTS = {"/proc": ("proc", False), "/dev/shm": ("tmpfs", True)}  # noqa: S108
+"""File system type of the mounts that are not bind mounts, and whether they are writable."""
+NAMESPACES = ("pid", "mnt", "ipc")
 _PTRACE_SEIZE, _PTRACE_INTERRUPT, _PTRACE_DETACH, _PTRACE_SECCOMP_GET_FILTER = 0x4206, 0x4207, 17, 0x420C
-_WALL = 0x40000000
+_WALL = 0x40000000  # Makes waitpid(2) accept threads.
 _BPF_INSTRUCTION_SIZE = 8
-"""Bytes."""
 
 
 def _read_seccomp_filters(thread: int) -> list[bytes]:
-    """Return the programs that filter a thread's system calls; it stands still meanwhile, and then as before.
-
-    Raises:
-        OSError: the kernel does not say, as to a process whose own calls are filtered.
-    """
+    """Return a thread's BPF programs. The kernel denies this if the caller has a seccomp filter itself."""
     _ptrace(_PTRACE_SEIZE, thread, 0, None)
     try:
         _ptrace(_PTRACE_INTERRUPT, thread, 0, None)
@@ -48,7 +44,7 @@ def _read_seccomp_filters(thread: int) -> list[bytes]:
 
 
 def _get_filter_length(thread: int, index: int) -> int:
-    """Return how many instructions a thread's filter has; 0 when it has no further one."""
+    """Return the number of instructions in a filter, or 0 if it does not exist."""
     try:
         return _ptrace(_PTRACE_SECCOMP_GET_FILTER, thread, index, None)
     except OSError as error:
@@ -68,15 +64,9 @@ def _ptrace(request: int, thread: int, address: int, data: ctypes.Array[ctypes.c
     return result
 
 
-CAPABILITY_SETS = ("CapInh", "CapPrm", "CapEff", "CapBnd", "CapAmb")
-PRIVATE_MOUNTS = {"/proc": ("proc", False), "/dev/shm": ("tmpfs", True)}  # noqa: S108
-"""What a capsule has mounted that is nobody else's: its kind, and whether it may write there."""
-NAMESPACES = ("pid", "mnt", "ipc")
-
-
 @dataclass(frozen=True, slots=True)
 class MountEntry:
-    """One line of a process's table of mounts."""
+    """One line of ``/proc/PID/mountinfo``."""
 
     target: str
     writable: bool
@@ -84,7 +74,7 @@ class MountEntry:
 
 
 def parse_mountinfo(table: str) -> list[MountEntry]:
-    """Read ``/proc/PID/mountinfo``."""
+    """Parse ``/proc/PID/mountinfo``."""
     mounts = []
     for line in table.splitlines():
         mount_fields, _, rest = line.partition(" - ")
@@ -94,22 +84,19 @@ def parse_mountinfo(table: str) -> list[MountEntry]:
 
 
 def find_mount_violation(mounts: Iterable[MountEntry], expected: Mapping[str, bool]) -> str:
-    """Return what is mounted that should not be, or can be written and should not; empty when all is well.
-
-    `expected` says of each folder that the machine gives whether it may be written.
-    """
+    """Check `mounts` against `expected`, which maps each allowed path to whether it may be writable."""
     for mount in mounts:
         private = PRIVATE_MOUNTS.get(mount.target)
         allowed = private[1] if private is not None else expected.get(mount.target)
         if allowed is None or (private is not None and mount.filesystem != private[0]):
-            return f"a {mount.filesystem} at {mount.target} that no capsule has"
+            return f"an unexpected mount of {mount.filesystem} at {mount.target}"
         if mount.writable and not allowed:
             return f"a writable {mount.target}"
     return ""
 
 
 def find_privilege_violation(status: str, uid: int) -> str:
-    """Return what a thread may do that a capsule's may not, from its ``status`` in /proc; empty when all is well."""
+    """Check the credentials in a thread's ``/proc/PID/status``."""
     fields = {name: value.split() for name, _, value in (line.partition(":") for line in status.splitlines())}
     if any(int(fields[name][0], 16) for name in CAPABILITY_SETS):
         return "capabilities"
@@ -117,33 +104,32 @@ def find_privilege_violation(status: str, uid: int) -> str:
         return f"the user {fields['Uid'][0]}, group {fields['Gid'][0]} instead of {uid}"
     if fields["Groups"]:
         return f"the supplementary groups {', '.join(fields['Groups'])}"
-    return "a way to new rights" if fields["NoNewPrivs"] != ["1"] else ""
+    return "no_new_privs disabled" if fields["NoNewPrivs"] != ["1"] else ""
 
 
 def find_device_violation(mode: int, device: int, allowed: Iterable[int]) -> str:
-    """Return what device an open file is that no capsule has; empty when it is none."""
+    """Check that an open file is neither a block device nor a character device outside `allowed`."""
     if stat.S_ISBLK(mode) or (stat.S_ISCHR(mode) and device not in allowed):
-        return f"the device {os.major(device)}:{os.minor(device)}"
+        return f"the device {os.major(device)}:{os.minor(device)} open"
     return ""
 
 
 def find_violation(init_pid: int, container: ContainerConfig, directory: str) -> str:
-    """Return what about the capsule that `process` is the first of is not as here; empty when all is well."""
+    """Check the mounts, namespaces, devices, credentials and seccomp filters of a container."""
     externals = list_external_mounts(container, directory)
     writable = {bind.target: bind.writable for bind in container.binds} | {"/dev": False, "/": False, "/task": True}
-    if violation := find_mount_violation(
-        parse_mountinfo(Path(f"/proc/{init_pid}/mountinfo").read_text("utf-8")), writable
-    ):
+    mounts = parse_mountinfo(Path(f"/proc/{init_pid}/mountinfo").read_text("utf-8"))
+    if violation := find_mount_violation(mounts, writable):
         return violation
     for target, source in ({"/": f"{container.runtime_directory}/root"} | externals).items():
         if not os.path.samestat(Path(f"/proc/{init_pid}/root{target}").stat(), Path(source).stat()):
-            return f"another {target}"
-    allowed = {member.lstat().st_rdev for member in Path(container.runtime_directory, "dev").rglob("*")}
+            return f"the wrong source mounted at {target}"
+    allowed = {device.lstat().st_rdev for device in Path(container.runtime_directory, "dev").rglob("*")}
     for member in walk_tree(init_pid):
         for name in NAMESPACES:
             namespace = Path(f"/proc/{member}/ns/{name}").stat()
             if os.path.samestat(namespace, Path(f"/proc/self/ns/{name}").stat()):
-                return f"the machine's own {name} namespace"
+                return f"the host's {name} namespace"
             if not os.path.samestat(namespace, Path(f"/proc/{init_pid}/ns/{name}").stat()):
                 return f"two {name} namespaces"
         for descriptor in Path(f"/proc/{member}/fd").iterdir():
@@ -154,5 +140,5 @@ def find_violation(init_pid: int, container: ContainerConfig, directory: str) ->
             if violation := find_privilege_violation((thread / "status").read_text("utf-8"), container.uid):
                 return violation
             if container.seccomp and seccomp.program() not in _read_seccomp_filters(int(thread.name)):
-                return "other system calls than tasks have here"
+                return "a missing or different seccomp filter"
     return ""

@@ -1,7 +1,7 @@
-"""Tasks that use NVIDIA GPUs: whether they can move, and how one that stays after all gets back what it had there.
+"""Migration support for tasks that use NVIDIA GPUs.
 
-CRIU's plugin has the driver's own program, ``cuda-checkpoint``, copy all that a process has on GPUs into its memory,
-and back where it is made anew. Either side needs the plugin, the program, and GPUs of the same kind and number.
+CRIU's CUDA plugin runs ``cuda-checkpoint`` to move GPU state to host memory for a dump, and back after a restore. Both
+nodes need the plugin, the tool, and the same driver and GPUs.
 """
 
 from __future__ import annotations
@@ -16,20 +16,19 @@ from pathlib import Path
 from computemesh.node_agent.migration import MigrationError
 
 DRIVER_DIRECTORY = Path("/proc/driver/nvidia")
-"""Where the driver says what it is, and what it drives."""
 CHECKPOINT_TOOL = "cuda-checkpoint"
 PLUGIN = "cuda_plugin.so"
 MIN_DRIVER_VERSION = 570
-"""The first driver that can do it for whole trees of processes, and for those that asked NVML."""
+"""The first version that supports process trees and processes that use NVML."""
 PLUGIN_DIRECTORIES = ("/usr/lib/criu", "/usr/lib64/criu", "/usr/local/lib/criu", "/usr/lib/x86_64-linux-gnu/criu")
-"""Where systems have CRIU's plugins."""
+NOT_NVIDIA = "only NVIDIA GPUs are supported"
 TOOL_TIMEOUT = 300.0
 _VERSION = re.compile(r"NVRM version:.*?(\d+)\.(\d+(?:\.\d+)*)")
 
 
 @dataclass(frozen=True, slots=True)
 class CudaSupport:
-    """What a machine has for it."""
+    """The NVIDIA GPUs and checkpoint software of a machine."""
 
     driver: str = ""
     models: tuple[str, ...] = ()
@@ -37,7 +36,7 @@ class CudaSupport:
     has_plugin: bool = False
 
     def __str__(self) -> str:
-        """Return what must be the same on both sides; empty where nothing can move with a GPU."""
+        """Describe the GPUs and driver, which must match on both nodes. Empty if GPU tasks cannot migrate."""
         if self.unsupported_reason:
             return ""
         counts = {model: self.models.count(model) for model in sorted(self.models)}
@@ -45,40 +44,37 @@ class CudaSupport:
 
     @property
     def summary(self) -> str:
-        """For people: whether tasks that use its GPUs can move; empty for a machine that has none of NVIDIA's."""
+        """A sentence for ``mesh doctor``, or an empty string without NVIDIA GPUs."""
         if not self.models:
             return ""
-        return (
-            f"Tasks that use its GPUs cannot: {self.unsupported_reason}."
-            if self.unsupported_reason
-            else f"So can those that use {self}."
-        )
+        reason = self.unsupported_reason
+        return f"GPU tasks cannot migrate: {reason}." if reason else f"GPU tasks can migrate using {self}."
 
     @property
     def unsupported_reason(self) -> str:
-        """Why a task that uses a GPU cannot be saved here; empty when it can."""
+        """The reason why GPU tasks cannot be dumped, or an empty string."""
         if not self.models:
-            return "its GPU is none of NVIDIA's"
+            return NOT_NVIDIA
         if int(self.driver.partition(".")[0] or 0) < MIN_DRIVER_VERSION:
-            return f"NVIDIA's driver can save it from version {MIN_DRIVER_VERSION} on, and this is {self.driver or 'unknown'}"
+            return f"NVIDIA driver {MIN_DRIVER_VERSION} or later is required (found {self.driver or 'no version'})"
         if not self.has_tool:
-            return f"NVIDIA's program {CHECKPOINT_TOOL} is not installed"
-        return "" if self.has_plugin else f"CRIU's plugin for GPUs ({PLUGIN}) is not installed"
+            return f"{CHECKPOINT_TOOL} is not installed"
+        return "" if self.has_plugin else f"CRIU's CUDA plugin ({PLUGIN}) is not installed"
 
 
 def parse_driver_version(text: str) -> str:
-    """Read ``/proc/driver/nvidia/version``."""
+    """Parse ``/proc/driver/nvidia/version``."""
     match = _VERSION.search(text)
     return f"{match[1]}.{match[2]}" if match else ""
 
 
 def parse_model(text: str) -> str:
-    """Read the ``information`` of one GPU."""
+    """Return the model name from a GPU's ``information`` file."""
     return next((line.partition(":")[2].strip() for line in text.splitlines() if line.startswith("Model:")), "")
 
 
 def parse_memory_usage(table: str, pids: Iterable[int]) -> int:
-    """Return the bytes that `processes` have on GPUs, from nvidia-smi's rows of process and MiB."""
+    """Return the total bytes used by `pids`, given nvidia-smi rows of PID and MiB."""
     selected, total = set(pids), 0
     for line in table.splitlines():
         pid, _, used = line.partition(",")
@@ -88,37 +84,32 @@ def parse_memory_usage(table: str, pids: Iterable[int]) -> int:
 
 
 def detect(criu: str, driver: Path = DRIVER_DIRECTORY) -> CudaSupport:
-    """Look at this machine."""
+    """Detect this machine's GPUs and checkpoint software."""
     try:
         version = parse_driver_version((driver / "version").read_text("utf-8", "replace"))
         models = [parse_model(gpu.read_text("utf-8", "replace")) for gpu in (driver / "gpus").glob("*/information")]
     except OSError:
-        return CudaSupport()  # it has none
-    bundled = Path(criu).parent / "usr/lib/criu"  # of one that `installing` brought, which looks nowhere else
+        return CudaSupport()  # No NVIDIA driver is loaded.
+    bundled = Path(criu).parent / "usr/lib/criu"  # The CRIU from `install` searches only here.
     plugin = any(Path(path, PLUGIN).exists() for path in ([bundled] if bundled.exists() else PLUGIN_DIRECTORIES))
     return CudaSupport(version, tuple(sorted(models)), shutil.which(CHECKPOINT_TOOL) is not None, plugin)
 
 
 def get_memory_usage(pids: Iterable[int]) -> int:
-    """Return the bytes that `processes` have on GPUs, for which there must be room in the machine's own memory."""
+    """Return the bytes of GPU memory used by `pids`. A dump needs as much additional host memory."""
     command = ["nvidia-smi", "--query-compute-apps=pid,used_memory", "--format=csv,noheader,nounits"]
     try:
-        return parse_memory_usage(
-            subprocess.run(command, capture_output=True, text=True, timeout=10, check=True).stdout, pids
-        )
+        result = subprocess.run(command, capture_output=True, text=True, timeout=10, check=True)
+        return parse_memory_usage(result.stdout, pids)
     except (OSError, subprocess.SubprocessError) as error:
-        raise MigrationError(f"what it has on its GPU cannot be measured: {error}") from None
+        raise MigrationError(f"cannot measure the task's GPU memory: {error}") from None
 
 
 def restore_state(pids: Iterable[int]) -> None:
-    """Give processes what they had on GPUs before they were saved; they run here again, and wait for it.
-
-    Raises:
-        MigrationError: the driver cannot, and they would wait for ever.
-    """
+    """Move the state of dumped processes back to their GPUs, or raise `MigrationError`."""
     for pid in pids:
         state = _run_tool("--get-state", "--pid", str(pid), check=False)
-        # Others of its tree have never used one.
+        # Processes that never used a GPU have no state.
         for action in {"checkpointed": ("restore", "unlock"), "locked": ("unlock",)}.get(state, ()):
             _run_tool("--action", action, "--pid", str(pid))
 

@@ -1,7 +1,7 @@
-"""Brings CRIU to a machine whose own packages have none, or one that is too old for its kernel.
+"""Install CRIU on a system whose own package is missing or too old for its kernel.
 
-Debian's newest packages are unpacked into a folder beside the system, with the libraries that they need: nothing of
-the system's own is changed, and to remove the folder is to uninstall it.
+Debian's packages of CRIU and its libraries are unpacked into a separate directory. System packages are not changed.
+Deleting the directory uninstalls CRIU.
 """
 
 from __future__ import annotations
@@ -16,15 +16,15 @@ from pathlib import Path
 from computemesh.node_agent.migration import MigrationError
 
 SUITE = "forky"
-"""Of Debian: the oldest whose CRIU can save a process with a socket on kernels since 6.16."""
+"""The oldest Debian release whose CRIU can dump sockets on Linux 6.16 and later."""
 KEYRING = Path("/usr/share/keyrings/debian-archive-keyring.gpg")
 SKIPPED_PACKAGES = ("python3", "libpython3", "perl", "libperl", "gcc-", "media-types", "tzdata", "netbase")
-"""Packages that Debian installs along with it and that it can do without."""
+"""Dependencies that the ``criu`` executable does not need."""
 COMMAND_TIMEOUT = 300.0
 
 
 def get_install_directory() -> Path:
-    """Return the folder where CRIU is unpacked: one for all agents as root, else this user's."""
+    """Return the system-wide directory for root, and a cache directory for other users."""
     if os.geteuid() == 0:
         return Path("/var/cache/computemesh/criu")
     import platformdirs
@@ -33,28 +33,21 @@ def get_install_directory() -> Path:
 
 
 def install(directory: Path | None = None, echo: Callable[[str], None] = lambda text: None) -> Path:
-    """Unpack CRIU into `folder`, replacing what is there, and return the program.
-
-    Raises:
-        MigrationError: this system's packages cannot bring it; the text says what can.
-    """
+    """Unpack CRIU into `directory`, replacing its contents. Return the executable or raise `MigrationError`."""
     for program in ("apt-get", "dpkg", "dpkg-deb"):
         if shutil.which(program) is None:
             raise MigrationError(
-                f"CRIU is installed by itself on Debian only, and there is no {program} here. Install your system's "
+                f"cannot install CRIU automatically, because {program} is missing. Install your distribution's "
                 "package: `dnf install criu` (Fedora 43 and later), `apt install criu` (Ubuntu 26.04 and later)"
             )
     if not KEYRING.exists():
-        raise MigrationError(
-            f"CRIU comes from Debian's packages, and the key to check them, {KEYRING}, is not here: "
-            "`sudo apt install debian-archive-keyring` brings it, on Ubuntu too"
-        )
+        raise MigrationError(f"cannot verify CRIU without {KEYRING}. Run `sudo apt install debian-archive-keyring`")
     target = directory or get_install_directory()
     target.parent.mkdir(parents=True, exist_ok=True)
     mirror = _find_mirror()
     echo(f"Fetching CRIU from {mirror} ({SUITE}) into {target}")
     with tempfile.TemporaryDirectory(prefix=".criu-", dir=target.parent) as temporary:
-        staging = Path(temporary, "made")
+        staging = Path(temporary, "staging")
         for package in _download_packages(Path(temporary, "apt"), mirror):
             if not package.name.startswith(SKIPPED_PACKAGES):
                 _run("dpkg-deb", "-x", str(package), str(staging))
@@ -66,18 +59,17 @@ def install(directory: Path | None = None, echo: Callable[[str], None] = lambda 
 
 
 def _find_mirror() -> str:
-    """Return from where this machine takes its own Debian packages."""
     uris = _run("apt-get", "indextargets", "--format", "$(REPO_URI)", "Created-By: Packages").split()
     mirrors = [uri for uri in uris if uri.rstrip("/").endswith("/debian")]
     return mirrors[0] if mirrors else "http://deb.debian.org/debian/"
 
 
 def _download_packages(state: Path, mirror: str) -> list[Path]:
-    """Return the packages of CRIU and all that it needs, checked by apt and downloaded below `state`."""
+    """Download and verify CRIU and its dependencies, using `state` as a private apt directory."""
     for part in ("lists/partial", "cache/archives/partial"):
         (state / part).mkdir(parents=True)
     architecture = _run("dpkg", "--print-architecture").strip()
-    # Apt takes this for an empty machine, so it brings every library.
+    # With an empty package database, apt downloads every dependency.
     (state / "status").touch()
     sources = state / "sources.list"
     sources.write_text(f"deb [arch={architecture} signed-by={KEYRING}] {mirror} {SUITE} main\n", "utf-8")
@@ -99,22 +91,18 @@ def _download_packages(state: Path, mirror: str) -> list[Path]:
         "Acquire::Retries": 3,
         "Debug::NoLocking": "true",
     }
-    apt_get = [
-        "apt-get",
-        "-qq",
-        *(argument for name, value in options.items() for argument in ("-o", f"{name}={value}")),
-    ]
+    apt_get = ["apt-get", "-qq", *(arg for name, value in options.items() for arg in ("-o", f"{name}={value}"))]
     _run(*apt_get, "update")
     _run(*apt_get, "--yes", "--download-only", "install", "criu", "python3-pycriu-")
     return sorted((state / "cache" / "archives").glob("*.deb"))
 
 
 def _write_wrapper(staging: Path, target: Path) -> None:
-    """Write the command that runs the unpacked program with its own libraries, once it lies at `target`."""
+    """Write a script that runs CRIU with the bundled libraries once `staging` is renamed to `target`."""
     loader = next(staging.glob("usr/lib/*/ld-linux*.so.*"), None)
     if loader is None or not (staging / "usr/sbin/criu").exists():
-        raise MigrationError(f"Debian's package of CRIU in {SUITE} is not what it was: tell the authors of ComputeMesh")
-    (staging / "usr/lib/criu").mkdir(parents=True, exist_ok=True)  # where it looks for plugins; without it a dump fails
+        raise MigrationError(f"the CRIU package of Debian {SUITE} has an unexpected layout. Report this to ComputeMesh")
+    (staging / "usr/lib/criu").mkdir(parents=True, exist_ok=True)  # A dump fails without the plugin directory.
     final_loader = target / loader.relative_to(staging)
     wrapper = staging / "criu"
     wrapper.write_text(
@@ -136,8 +124,8 @@ def _run(*command: str) -> str:
             env={**os.environ, "LC_ALL": "C", "DEBIAN_FRONTEND": "noninteractive"},
         )
     except (OSError, subprocess.TimeoutExpired) as error:
-        raise MigrationError(f"CRIU could not be fetched: {error}") from None
+        raise MigrationError(f"cannot download CRIU: {error}") from None
     if result.returncode:
         lines = (result.stderr or result.stdout).strip().splitlines() or [f"exit code {result.returncode}"]
-        raise MigrationError(f"CRIU could not be fetched: {command[0]}: {lines[-1]}")
+        raise MigrationError(f"cannot download CRIU: {command[0]}: {lines[-1]}")
     return result.stdout

@@ -1,4 +1,4 @@
-"""CRIU as a program: saves a capsule's processes into files, and makes them anew from those."""
+"""Run the ``criu`` command. Failures raise `MigrationError` with the reason from CRIU's log."""
 
 from __future__ import annotations
 
@@ -20,69 +20,50 @@ COMMON_OPTIONS = (
 CRIU_TIMEOUT = 300.0
 POLL_INTERVAL = 1.0
 CAP_SYS_RESOURCE_MASK = 1 << 24
-IGNORED_ERRORS = ("rlimit",)
-"""In its errors: complaints about what it can do without."""
 
 
 def find_executable() -> str:
-    """Return the program: what `installing` brought, else the system's.
-
-    Raises:
-        MigrationError: there is none.
-    """
+    """Return the path of CRIU, preferring the one from ``mesh doctor --install``."""
     bundled = get_install_directory() / "criu"
     path = str(bundled) if bundled.exists() else shutil.which("criu")
     if path is None:
-        raise MigrationError("CRIU is not installed: `mesh doctor --install` brings it")
+        raise MigrationError("CRIU is not installed. Run `sudo mesh doctor --install`")
     return path
 
 
 def get_version(criu: str) -> str:
-    """Return its version, such as ``4.2.1``."""
+    """Return a version such as ``4.2.1``."""
     output = _run([criu, "--version"], None)
     return output.partition("Version:")[2].split()[0]
 
 
 def build_dump_command(criu: str, pid: int, images: Path, externals: Mapping[str, str]) -> list[str]:
-    """Return the command that saves a process and all below it into `images`, and leaves them stopped."""
+    """Return the command that dumps a process tree into `images` and leaves it suspended."""
     options = [argument for target in externals for argument in ("--external", f"mnt[{target}]:{target}")]
     return [criu, "dump", "--tree", str(pid), "--leave-stopped", *_build_options(images, "dump"), *options]
 
 
 def dump(command: list[str], images: Path) -> None:
-    """Do what `dumping` says; after an error the processes go on.
-
-    Raises:
-        MigrationError: with CRIU's own reason.
-    """
+    """Run a command from `build_dump_command`. CRIU resumes the processes if it fails."""
     _run(command, images / "dump.log")
 
 
 def restore(
     criu: str, images: Path, root: str, externals: Mapping[str, str], should_continue: Callable[[], bool] = lambda: True
 ) -> int:
-    """Make the processes in `images` anew, stopped; return the first one's id. It becomes the caller's child.
+    """Restore a process tree as a suspended child of the caller, and return its PID.
 
-    They have little of their memory: `MemoryLater` gives it to them, and must be there. When it `gives` them none any
-    more this is given up.
-
-    Raises:
-        MigrationError: with CRIU's own reason.
+    Memory is loaded on demand, so a page fault handler must already listen in `images`. The restore is aborted when
+    `should_continue` returns False.
     """
-    options = [
-        argument for target, source in externals.items() for argument in ("--external", f"mnt[{target}]:{source}")
-    ]
+    options = [arg for target, source in externals.items() for arg in ("--external", f"mnt[{target}]:{source}")]
     pid_file = images / "pid"
     command = [criu, "restore", "--restore-detached", "--restore-sibling", "--leave-stopped", "--root", root]
-    command += ["--lazy-pages", "--work-dir", str(images)]
+    command += ["--lazy-pages", "--work-dir", str(images), "--pidfile", str(pid_file)]
     try:
-        _run(
-            [*command, "--pidfile", str(pid_file), *_build_options(images, "restore"), *options],
-            images / "restore.log",
-            should_continue,
-        )
+        _run([*command, *_build_options(images, "restore"), *options], images / "restore.log", should_continue)
     except MigrationError:
-        with suppress(OSError, ValueError):  # none was made
+        with suppress(OSError, ValueError):  # CRIU created no process.
             kill_child(int(pid_file.read_text("ascii")))
         raise
     return int(pid_file.read_text("ascii"))
@@ -100,43 +81,42 @@ def _run(command: list[str], log: Path | None, should_continue: Callable[[], boo
                 try:
                     output, errors = process.communicate(timeout=POLL_INTERVAL)
                 except subprocess.TimeoutExpired:
-                    # It may wait for ever for processes that it has killed itself, the first of a namespace among them.
+                    # After a failure, CRIU can wait forever for an init process that it has killed.
                     if not should_continue() or time.monotonic() > deadline:
                         process.kill()
     except OSError as error:
-        raise MigrationError(f"CRIU: {error}") from None
+        raise MigrationError(f"cannot run CRIU: {error}") from None
     if process.returncode:
-        raise MigrationError(f"CRIU cannot {command[1]} it: {extract_error(log, errors)}")
+        raise MigrationError(f"`criu {command[1]}` failed: {extract_error(log, errors)}")
     return output
 
 
 def extract_error(log: Path | None, output: str = "") -> str:
-    """Return why CRIU failed, from its log, else from what it `said`."""
+    """Return the first error in CRIU's log, or else in `output`. Errors about rlimits are harmless and skipped."""
     text = log.read_text("utf-8", "replace") if log is not None and log.exists() else output
-    errors = [
-        line for line in text.splitlines() if "Error" in line and not any(pattern in line for pattern in IGNORED_ERRORS)
-    ]
-    lines = errors or output.strip().splitlines() or ["it gives no reason"]
-    # Without its process ids and places in its source.
+    errors = [line for line in text.splitlines() if "Error" in line and "rlimit" not in line]
+    lines = errors or output.strip().splitlines() or ["no error message"]
+    # Strip the PID and the source location.
     return re.sub(r"^.*Error \([^)]*\): *", "", lines[0]).strip()[:300]
 
 
 def wrap_for_user(criu: str, directory: str, uid: int) -> str:
-    """Return a program that does what CRIU's `program` does, and can save `user`'s processes; it may lie in `place`.
+    """Return an executable that can dump the processes of `uid`: `criu` itself or a wrapper in `directory`.
 
-    The kernel tells a process's limits only to who has CAP_SYS_RESOURCE, or the same real user. Where the users of a
-    process differ, libxtables ends it; CRIU needs that to find out what the kernel can do, and so does it before.
+    Reading a process's rlimits requires CAP_SYS_RESOURCE or the same real user ID, so the wrapper changes that ID.
+    CRIU's kernel checks use libxtables, which exits if the real and effective IDs differ. They therefore run in
+    advance.
     """
     status = Path("/proc/self/status").read_text("ascii")
     if int(status.partition("CapEff:")[2].split()[0], 16) & CAP_SYS_RESOURCE_MASK:
         return criu
     cache, wrapper = Path(directory, "run"), Path(directory, "criu")
     cache.mkdir(exist_ok=True)
-    # It keeps what it finds in /run, and only where that is in memory.
+    # CRIU caches the checks only if /run is a tmpfs.
     probe_script = 'mount -t tmpfs tmpfs /run; "$0" check; cp /run/criu.kdat "$1"'
     command = ["unshare", "--mount", "sh", "-c", probe_script, criu, str(cache)]
     subprocess.run(command, capture_output=True, check=False)
-    # A shell gives up what differs between a process's two users, unless told not to.
+    # Without -p, the shell resets the effective user ID to the real one.
     shell = "/bin/sh -p " if Path(criu).read_bytes()[:2] == b"#!" else ""
     dump_script = f'mount --bind "$0" /run; exec setpriv --ruid {uid} --rgid {uid} --keep-groups {shell}"$@"'
     wrapper.write_text(

@@ -94,8 +94,7 @@ class HelperServer:
     ) -> None:
         self._channel, self._container, self._criu = channel, container, criu
         self._key, self._module_command = key, module_command
-        # The agent compares Python packages, because the service runs in a different environment than tasks.
-        self._inspector = compatibility.ManifestBuilder(container, criu, packages=dict)
+        self._inspector = compatibility.ManifestBuilder(container, criu)
         self._lower_priority = container.lower_priority and not container.dedicated
         self._request_slots = threading.BoundedSemaphore(MAX_CONCURRENT_REQUESTS)
         self._post_copy_slots = threading.BoundedSemaphore(MAX_POST_COPY_TRANSFERS)
@@ -459,7 +458,7 @@ def handle_replay(request: ReplaySnapshot, fd: int | None, key: str) -> None:
     stored_hmac = RecordHmac(derive_snapshot_key(key, store.validate_id(request.snapshot_id), request.name))
     with _open_stream(fd) as stream:
         signed = SignedStream(stream, derive_transfer_key(key, request.nonce, request.name))
-        store.replay(store.iter_records(stream), signed, store.validate_id(request.transfer_id), stored_hmac)
+        store.replay(archive.iter_records(stream), signed, store.validate_id(request.transfer_id), stored_hmac)
 
 
 def _open_stream(fd: int | None) -> closing[RecordStream]:

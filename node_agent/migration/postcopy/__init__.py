@@ -1,1 +1,1 @@
-"""Post-copy migration."""
+"""Post-copy migration: resume a process on the target first, and transfer its memory while it runs."""

@@ -1,7 +1,7 @@
-"""Gives processes that came from elsewhere the large pages again that they had asked for.
+"""Restore the transparent huge pages of a migrated process.
 
-Their memory arrives in small ones, and the kernel by itself takes hours to join them. In large ones a process finds its
-memory quicker, and stands still for half as long when it moves again.
+Memory arrives in base pages, and the kernel takes hours to collapse them. Huge pages speed up memory access and halve
+the downtime of the next migration.
 """
 
 from __future__ import annotations
@@ -17,20 +17,21 @@ from computemesh.node_agent.migration.criu.image_format import PAGE_SIZE
 from computemesh.node_agent.platforms import processes
 from computemesh.node_agent.platforms.linux.namespaces import collapse_huge_pages
 from computemesh.node_agent.platforms.processes import walk_tree
+from computemesh.utils.errors import log_and_suppress
 
 HUGE_PAGE_SIZE_FILE = Path("/sys/kernel/mm/transparent_hugepage/hpage_pmd_size")
 PAGE_PRESENT = 1 << 63
-"""What a small page's number in `pagemap` is at least, if there is one."""
+"""The highest bit of an entry in ``/proc/PID/pagemap``."""
 SMAPS_AREA = re.compile(
     r"^([0-9a-f]+)-([0-9a-f]+) .*?^AnonHugePages: +(\d+) kB$.*?^VmFlags:(.*?)$", re.MULTILINE | re.DOTALL
 )
 SKIPPABLE_ERRORS = (errno.EAGAIN, errno.EBUSY, errno.EINVAL)
-"""Of the kernel's answers: this one cannot be, others may."""
+"""Errors that affect only one huge page."""
 POLL_INTERVAL = 0.2
 
 
 def find_candidates(smaps: str, size: int) -> Iterator[int]:
-    """Yield the addresses at which a process wants a page of `size` bytes, but for areas that have all of theirs."""
+    """Yield the aligned addresses in MADV_HUGEPAGE mappings that are not fully backed by pages of `size` bytes."""
     for start, end, huge_kib, flags in SMAPS_AREA.findall(smaps):
         addresses = range(-(-int(start, 16) // size) * size, int(end, 16) - size + 1, size)
         if "hg" in flags.split() and int(huge_kib) << 10 < len(addresses) * size:
@@ -38,16 +39,14 @@ def find_candidates(smaps: str, size: int) -> Iterator[int]:
 
 
 def restore(pid: int) -> None:
-    """Join the small pages of a process and all below it, one after the other; while it stands still it has peace.
+    """Collapse the pages of a process tree, pausing while it is suspended.
 
-    Only where every small one is there: it is not to need more memory than before.
+    Only fully resident ranges are collapsed, so memory usage does not grow.
     """
-    try:
+    with log_and_suppress(OSError):  # Huge pages are only an optimization.
         size = int(HUGE_PAGE_SIZE_FILE.read_text("ascii"))
         for member in walk_tree(pid):
             _collapse(member, size)
-    except OSError:  # it has ended, there is no more memory, or this system cannot; it does without
-        return
 
 
 def _collapse(pid: int, size: int) -> None:

@@ -1,4 +1,4 @@
-"""What a process that came without its memory still lacks of it: parts of its addresses, and where they were before."""
+"""Address ranges, used to track the pages that a restored process is still missing."""
 
 from __future__ import annotations
 
@@ -8,21 +8,21 @@ from typing import NamedTuple
 
 
 class AddressRange(NamedTuple):
-    """Addresses from `start` up to `end`, in bytes."""
+    """The addresses from `start` to `end`, excluding `end`."""
 
     start: int
     end: int
     origin: int
-    """Where `start` was when the process was saved; it may have moved its memory since."""
+    """The value of `start` at dump time. It differs if the process has called mremap(2) since."""
 
     def clip(self, start: int, end: int) -> AddressRange:
-        """Return what of it lies between two addresses; the end comes first where there is nothing."""
+        """Return the intersection with another range. If it is empty, the result has ``end <= start``."""
         first = max(self.start, start)
         return AddressRange(first, min(self.end, end), self.origin + first - self.start)
 
 
 class RangeSet:
-    """Parts in the order of their addresses; none overlaps another."""
+    """A sorted set of disjoint address ranges."""
 
     def __init__(self, ranges: Iterable[AddressRange] = ()) -> None:
         self._ranges = sorted(ranges)
@@ -34,32 +34,30 @@ class RangeSet:
         return len(self._ranges)
 
     def find(self, address: int) -> AddressRange | None:
-        """Return the part with this address."""
+        """Return the range that contains `address`."""
         for span in self._ranges[self._find_index(address) :][:1]:
             if span.start <= address:
                 return span
         return None
 
     def add(self, span: AddressRange) -> None:
-        """Add one that overlaps none."""
+        """Add a range, which must not overlap an existing one."""
         insort(self._ranges, span)
 
     def remove(self, start: int, end: int) -> list[AddressRange]:
-        """Remove what lies between two addresses, and return it."""
+        """Remove and return the parts between `start` and `end`, splitting ranges as needed."""
         first, last = self._find_index(start), bisect_left(self._ranges, (end,))
         overlapping = self._ranges[first:last] if start < end else []
-        remainders = [
-            remainder for span in overlapping for remainder in (span.clip(0, start), span.clip(end, span.end))
-        ]
+        remainders = [part for span in overlapping for part in (span.clip(0, start), span.clip(end, span.end))]
         self._ranges[first : first + len(overlapping)] = [span for span in remainders if span.start < span.end]
         return [span.clip(start, end) for span in overlapping]
 
     def remap(self, old: int, new: int, length: int) -> None:
-        """Follow memory that its process has moved from one address to another."""
+        """Move `length` bytes from address `old` to `new`, keeping their origin."""
         for span in self.remove(old, old + length):
             self.add(AddressRange(span.start + new - old, span.end + new - old, span.origin))
 
     def _find_index(self, address: int) -> int:
-        """Return the number of the first part that does not end before an address or there."""
+        """Return the index of the first range that ends after `address`."""
         index = bisect_left(self._ranges, (address,))
         return index - 1 if index and self._ranges[index - 1].end > address else index

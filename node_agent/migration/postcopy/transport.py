@@ -1,7 +1,6 @@
-"""Carries the memory of a capsule that runs elsewhere already: what two CRIUs, each on its machine, say of it.
+"""Tunnel CRIU's page server protocol through the connection between two agents.
 
-CRIU speaks openly, to whoever connects. So it gets no port: on each machine it has one end of a pair of sockets that
-nobody else can reach, and between the machines its words go over the agents' own connection.
+The protocol has no authentication or encryption, so CRIU gets one end of a socket pair instead of a TCP port.
 """
 
 from __future__ import annotations
@@ -14,39 +13,40 @@ from computemesh.node_agent.migration import MigrationError
 from computemesh.node_agent.migration.transfer.archive import CHUNK_SIZE, END, MEMORY
 from computemesh.node_agent.migration.transfer.stream import RecordStream
 from computemesh.security.certificates import Peer, Role
+from computemesh.utils.errors import log_and_suppress
 
-_CRIU_PEER = Peer(Role.NODE, "this machine's CRIU", 0)
+_CRIU_PEER = Peer(Role.NODE, "the local CRIU process", 0)
 
 
 class PageStream(RecordStream):
-    """What CRIU, or the program in its place, says: it knows no records, so whatever has come is one."""
+    """Presents the raw socket of a page server or fault handler as a stream of `MEMORY` records."""
 
     def __init__(self, descriptor: int) -> None:
         super().__init__(socket.socket(fileno=descriptor), _CRIU_PEER)
 
     def send(self, kind: bytes, name: bytes = b"", number: int = 0, data: bytes | memoryview = b"") -> None:
-        """Let it have the data, or the end."""
+        """Write the data of a `MEMORY` record. Any other kind shuts the socket down."""
         if kind == MEMORY:
             self._socket.sendall(data)
         else:
             self.shutdown()
 
     def receive(self, buffer: memoryview) -> tuple[bytes, bytes, int, memoryview]:
-        """Wait for something that it says."""
+        """Return the available bytes as a `MEMORY` record, or `END` at EOF."""
         received = self._socket.recv_into(buffer)
         return MEMORY if received else END, b"", 0, buffer[:received]
 
 
 def relay_pages(stream: RecordStream, pages: RecordStream) -> None:
-    """Carry what is said between `wire` and this machine's CRIU until one of the ends has ended; then both hear it.
+    """Forward records in both directions until either side ends, then notify both and close `pages`.
 
-    The copy here may live without the rest or not: its mover knows.
+    Errors are not raised. The target's helper decides whether the process has all its memory.
     """
     buffer, poller = memoryview(bytearray(CHUNK_SIZE)), select.poll()
     routes = {stream.fileno(): (stream, pages), pages.fileno(): (pages, stream)}
     for fd in routes:
         poller.register(fd, select.POLLIN)
-    with suppress(OSError, MigrationError):
+    with log_and_suppress(OSError, MigrationError):
         while all(_forward_record(*routes[ready], buffer) for ready, _ in poller.poll()):
             pass
     for endpoint in (stream, pages):
@@ -56,7 +56,7 @@ def relay_pages(stream: RecordStream, pages: RecordStream) -> None:
 
 
 def _forward_record(source: RecordStream, target: RecordStream, buffer: memoryview) -> bool:
-    """Pass one record on; return whether it was not the last."""
+    """Forward one record. Return False at the end of the stream."""
     record = source.receive(buffer)
     if record[0] == MEMORY:
         target.send(*record)

@@ -1,7 +1,6 @@
-"""Takes images of this machine's movable capsules, keeps copies of others' images, and has tasks go on from them.
+"""Take, replicate and restore snapshots at the scheduler's request.
 
-When, where to and from which is the scheduler's to say. Never while the machine's owner is there: what was begun then
-is given up at once.
+Taking and replicating snapshots is cancelled as soon as the owner needs the machine.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 from socket import socketpair
-from typing import Any, BinaryIO, cast
+from typing import BinaryIO, cast
 from weakref import WeakValueDictionary
 
 import msgspec
@@ -36,8 +35,13 @@ from computemesh.node_agent.migration.transfer.stream import RecordStream
 from computemesh.protocol.agent import MigrationStatus, PruneSnapshots, StartMigration, TakeSnapshot
 from computemesh.protocol.channel import Channel, ChannelError, PipeTransport
 from computemesh.sandbox.scratch import directory_size
+from computemesh.utils.errors import log_and_suppress
 
-logger = logging.getLogger("computemesh.node_agent")
+logger = logging.getLogger(__name__)
+
+MAX_FREE_DISK_FRACTION = 0.5
+"""Share of the free disk space that a snapshot may use."""
+NODE_IN_USE = "the node is in use by its owner"
 
 
 class WriterProcess:
@@ -60,10 +64,10 @@ class WriterProcess:
         self._threads.submit(self._channel.read_responses)
         self._producer = self._threads.submit(relay.call_helper, produce, helper_end)
 
-    def request(self, message: BeginSnapshot | StoreFiles | StoreMemory) -> dict[str, Any]:
+    def request(self, message: BeginSnapshot | StoreFiles | StoreMemory) -> dict[str, int | float]:
         """Run one step and return its statistics. On failure, wait for the helper and raise `MigrationError`."""
         try:
-            return self._channel.request(message).decode(dict[str, Any])
+            return self._channel.request(message).decode(dict[str, int | float])
         except ChannelError as error:
             self.kill()
             helper_error = self._producer.exception()
@@ -83,15 +87,10 @@ class WriterProcess:
             self._threads.shutdown()
 
 
-MAX_FREE_DISK_FRACTION = 0.5
-"""The part of the disk's free room that images leave."""
-NODE_IN_USE = "the owner of its machine is back"
-
-
 class SnapshotManager:
-    """The images on one machine, in `folder`; what was there before is gone. Its methods are called on the loop.
+    """Manages the snapshots in `directory`, which is cleared at startup. Call its methods on the event loop.
 
-    `connect` speaks to the agent at an address, and blocks; `tell` reaches the driver.
+    `connect` opens a stream to another agent and blocks. `send_status` reports to the driver.
     """
 
     def __init__(
@@ -106,15 +105,15 @@ class SnapshotManager:
         self._connect, self._send_status = connect, send_status
         shutil.rmtree(directory, ignore_errors=True)
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
-        """By capsule: one thing at a time happens to its images."""
+        """Serializes the operations on each process's snapshots."""
         self._stores: dict[str, SnapshotStore] = {}
-        """Where images lie that were taken here, by capsule."""
+        """Stores for the snapshots taken on this node, by process name."""
         self._writers: dict[str, WriterProcess] = {}
         self._transfers: dict[RecordStream, str] = {}
-        """Conversations about copies, and of which capsule they are."""
+        """The process name of each running replication."""
 
     def handle_message(self, request: TakeSnapshot | PruneSnapshots | StartMigration) -> None:
-        """Do what the driver says."""
+        """Start a command from the driver in the background."""
         match request:
             case TakeSnapshot():
                 self._registry.create_task(self._save(request))
@@ -125,12 +124,12 @@ class SnapshotManager:
                     self._registry.create_task(self._prune(process_name, keep))
 
     def report_inventory(self) -> None:
-        """Ask the driver, which was away, whether what is kept here is still wanted."""
+        """Report the stored snapshots after a reconnect, so that the scheduler can prune obsolete ones."""
         for name in self._list_process_names():
             self._report("", "inventory", name=name)
 
     def cancel(self, name: str = "") -> None:
-        """Give up what is being done for images of a capsule; without a name, for all."""
+        """Cancel the running snapshot and replications of a process, or of all processes by default."""
         for process_name in self._writers:
             if name in (process_name, ""):
                 self.cancel_write(process_name)
@@ -139,12 +138,12 @@ class SnapshotManager:
                 stream.shutdown()
 
     def cancel_write(self, name: str) -> None:
-        """Give up the image that is being taken of a capsule, if one is: it is to move."""
+        """Cancel the running snapshot of a process, if any."""
         if name in self._writers:
             self._writers[name].kill()
 
     def close(self) -> None:
-        """Leave nothing behind."""
+        """Cancel all operations and delete all snapshots."""
         self.cancel()
         shutil.rmtree(self._directory, ignore_errors=True)
 
@@ -157,55 +156,48 @@ class SnapshotManager:
         return []
 
     def _get_free_space(self) -> int:
-        """Return how many bytes images may still take here; blocks."""
+        """Return the bytes available for new snapshots. Blocks."""
         self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         free = shutil.disk_usage(self._directory).free * MAX_FREE_DISK_FRACTION
-        return max(
-            0, min(config.get_bytes("checkpoints.snapshot-quota") - directory_size(str(self._directory)), int(free))
-        )
+        remaining_quota = config.get_bytes("checkpoints.snapshot-quota") - directory_size(str(self._directory))
+        return max(0, min(remaining_quota, int(free)))
 
-    def _report(self, transfer_id: str, phase: str, text: str = "", **data: Any) -> None:
+    def _report(self, transfer_id: str, phase: str, text: str = "", /, **data: object) -> None:
         self._send_status(MigrationStatus(transfer_id=transfer_id, phase=phase, text=text, data=data))
 
     def _report_failure(self, transfer_id: str, name: str, error: Exception) -> None:
         reason = str(error) or type(error).__name__
-        logger.log(
-            logging.INFO if isinstance(error, MigrationError) else logging.ERROR, "no image of %s: %s", name, reason
-        )
+        level = logging.INFO if isinstance(error, MigrationError) else logging.ERROR
+        logger.log(level, "Snapshot operation for process %s failed: %s", name, reason)
         self._report(transfer_id, "failed", reason)
-
-    # ------------------------------------------------------------ taking one
 
     async def _save(self, request: TakeSnapshot) -> None:
         try:
             mounts.validate_name(request.name)
             async with self._get_lock(request.name):
-                store = self._stores.setdefault(
-                    request.name, SnapshotStore(self._directory / request.name / validate_id(request.transfer_id))
-                )
-                self._report(
-                    request.transfer_id, "saved", name=request.name, **await self._take_snapshot(request, store)
-                )
+                directory = self._directory / request.name / validate_id(request.transfer_id)
+                store = self._stores.setdefault(request.name, SnapshotStore(directory))
+                statistics = await self._take_snapshot(request, store)
+                self._report(request.transfer_id, "saved", name=request.name, **statistics)
                 if request.destination:
                     await self._replicate(request, store)
-        except Exception as error:  # whatever it is, the task goes on
+        except Exception as error:  # The task continues without a new snapshot.
             self._report_failure(request.transfer_id, request.name, error)
 
-    async def _take_snapshot(self, request: TakeSnapshot, store: SnapshotStore) -> dict[str, Any]:
-        """Take an image; return figures."""
+    async def _take_snapshot(self, request: TakeSnapshot, store: SnapshotStore) -> dict[str, int | float]:
+        """Write a snapshot to `store` and return its statistics."""
         registry, container = self._registry, self._agent.get_container()
         process = registry.processes.get(request.name)
         if process is None or container is None or process.transfer_id:
-            raise MigrationError("it has ended, or is on its way to another machine")
+            raise MigrationError("the process has exited or is migrating")
         async with process.image_lock:
             helper = registry.get_helper()
             inspection, manifest_fd = await registry.run_in_thread(helper.inspect, request.name)
             with protocol.closing_fd(manifest_fd):
                 try:
-                    if inspection.memory > (free_memory := await registry.run_in_thread(self._agent.get_free_memory)):
-                        raise MigrationError(
-                            f"a snapshot needs {inspection.memory >> 20} MB of memory, but {free_memory >> 20} MB are free"
-                        )
+                    if inspection.memory > (free := await registry.run_in_thread(self._agent.get_free_memory)):
+                        required = inspection.memory >> 20
+                        raise MigrationError(f"a snapshot needs {required} MB of memory, but {free >> 20} MB are free")
                     quota = await registry.run_in_thread(self._get_free_space)
                     manifest = await registry.run_in_thread(relay.read_manifest, manifest_fd)
                     if registry.suspended or process.transfer_id:
@@ -218,12 +210,12 @@ class SnapshotManager:
                     )
                     return await self._run_writer(writer, begin, process, store)
                 finally:
-                    with contextlib.suppress(MigrationError):
+                    with log_and_suppress(MigrationError):
                         await registry.run_in_thread(helper.release, request.name)
 
     async def _run_writer(
         self, writer: WriterProcess, begin: BeginSnapshot, process: ManagedProcess, store: SnapshotStore
-    ) -> dict[str, Any]:
+    ) -> dict[str, int | float]:
         registry = self._registry
         self._writers[process.name] = writer
         self._agent.track(writer.pid)
@@ -243,19 +235,19 @@ class SnapshotManager:
         return {**statistics, "downtime": downtime}
 
     async def _dump(self, writer: WriterProcess, process: ManagedProcess) -> float:
-        """Save what must be of one moment; return for how many seconds the task stood still for it."""
+        """Capture the memory and files while the task is suspended, and return the downtime in seconds."""
         start_time = time.monotonic()
         process.held = True
         try:
             await self._registry.run_in_thread(writer.request, StoreFiles())
             if not process.held:
-                raise MigrationError("a move let it go on while it was saved")
+                raise MigrationError("a migration resumed the process during the snapshot")
         finally:
             self._registry.release_hold(process)
         return time.monotonic() - start_time
 
     async def _replicate(self, request: TakeSnapshot, store: SnapshotStore) -> None:
-        """Have the agent that was named keep the image too; that one tells the driver."""
+        """Copy the snapshot to the requested agent, which reports it to the driver."""
         if self._registry.suspended:
             raise MigrationError(NODE_IN_USE)
         run_in_thread = self._registry.run_in_thread
@@ -268,58 +260,47 @@ class SnapshotManager:
             del self._transfers[stream]
             stream.close()
 
-    # ------------------------------------------------------------ others'
-
     async def receive_replica(self, stream: RecordStream, offer: TransferOffer) -> None:
-        """Keep an image that another agent sends.
-
-        Raises:
-            MigrationError: there is no room, or the owner is there.
-        """
+        """Store a snapshot from another agent. Raise `MigrationError` if the node is in use or out of space."""
         if self._registry.suspended:
-            raise MigrationError("its owner is there")
+            raise MigrationError(NODE_IN_USE)
         run_in_thread, directory = self._registry.run_in_thread, self._directory / offer.name
         self._transfers[stream] = offer.name
         try:
             async with self._get_lock(offer.name):
                 quota = await run_in_thread(self._get_free_space)
-                statistics = await run_in_thread(
-                    replication.receive_replica, stream, directory, validate_id(offer.transfer_id), quota
-                )
+                snapshot_id = validate_id(offer.transfer_id)
+                size = await run_in_thread(replication.receive_replica, stream, directory, snapshot_id, quota)
         finally:
             del self._transfers[stream]
-        self._report(offer.transfer_id, "replicated", name=offer.name, **statistics)
+        self._report(offer.transfer_id, "replicated", name=offer.name, bytes=size)
         await run_in_thread(stream.send_message)
 
     async def _prune(self, name: str, keep: tuple[str, ...]) -> None:
-        """Remove what is of no use any more."""
         mounts.validate_name(name)
         if not keep:
             self.cancel(name)
         async with self._get_lock(name):
             await self._registry.run_in_thread(_prune_stores, self._directory / name, keep)
             if name in self._stores and not self._stores[name].directory.exists():
-                # The next one begins with blocks of its own: a copy of this shelf may still be somewhere.
+                # Start a new store. Reusing block numbers would conflict with replicas of the old one.
                 del self._stores[name]
 
-    # ------------------------------------------------------------ going on
-
     async def _restore(self, request: StartMigration) -> None:
-        """Send a task to another agent, or to this one, from the first of its images here that is whole."""
+        """Migrate a process from the first intact snapshot in `request`. The target may be this node."""
         run_in_thread = self._registry.run_in_thread
         try:
             mounts.validate_name(request.name)
             async with self._get_lock(request.name):
-                store, snapshot_id = await run_in_thread(
-                    _find_intact_snapshot, self._directory / request.name, request.snapshots
-                )
+                directory = self._directory / request.name
+                store, snapshot_id = await run_in_thread(_find_intact_snapshot, directory, request.snapshots)
                 stream = await run_in_thread(self._connect, request.destination)
                 try:
                     offer = TransferOffer(request.name, request.transfer_id)
                     await run_in_thread(replication.send_for_restore, stream, offer, store, snapshot_id)
                 finally:
                     stream.close()
-        except Exception as error:  # somebody waits for it
+        except Exception as error:  # The scheduler waits for an outcome.
             self._report_failure(request.transfer_id, request.name, error)
 
 
@@ -332,24 +313,19 @@ def _list_stores(directory: Path) -> list[SnapshotStore]:
 def _prune_stores(directory: Path, snapshot_ids: tuple[str, ...]) -> None:
     for store in _list_stores(directory):
         store.prune(snapshot_ids)
-    with contextlib.suppress(OSError):  # there is one left
+    with contextlib.suppress(OSError):  # The directory is not empty.
         directory.rmdir()
 
 
 def _find_intact_snapshot(directory: Path, snapshot_ids: tuple[str, ...]) -> tuple[SnapshotStore, str]:
-    """Return the first of these images that is whole, and where it lies.
-
-    Raises:
-        MigrationError: none of them is.
-    """
-    reason = "its images are not here any more"
+    reason = "the snapshots are no longer on this node"
     for snapshot_id in snapshot_ids:
         for store in _list_stores(directory):
             if snapshot_id in store.list_snapshots():
                 try:
                     store.verify(snapshot_id)
                 except MigrationError as error:
-                    logger.warning("%s: %s", directory.name, error)
+                    logger.warning("Skipping a snapshot of process %s: %s", directory.name, error)
                     reason = str(error)
                 else:
                     return store, snapshot_id

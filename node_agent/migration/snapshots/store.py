@@ -1,8 +1,8 @@
-"""Images of running tasks on a disk: all that a move would have sent, kept for the day on which its source is gone.
+"""Deduplicated snapshot storage.
 
-The images of one capsule that one agent has taken lie on a shelf, here and on another machine alike. They share a file
-of blocks, so that a later one needs room only for what has changed since. Of each record of the move (`baggage`) an
-image says which blocks have its data, and their hashes: one that is not what it was is not used.
+A snapshot contains the records that a migration would send (see `transfer.archive`). The snapshots in a store share one
+file of blocks, so each needs space only for changed data. A snapshot's index lists the blocks of each record, with
+hashes to detect corruption.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 import re
 import shutil
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -21,64 +21,47 @@ import msgspec
 
 from computemesh.node_agent.executors.process.channel import OUTBOX_FILE, generation_filename
 from computemesh.node_agent.migration import MigrationError
-from computemesh.node_agent.migration.transfer.archive import (
-    CHUNK_SIZE,
-    END,
-    FILE,
-    IMAGE_CHUNK,
-    MANIFEST,
-    AdaptiveCompressor,
-)
+from computemesh.node_agent.migration.transfer import archive
+from computemesh.node_agent.migration.transfer.archive import CHUNK_SIZE, END, FILE, IMAGE_CHUNK, MANIFEST, StreamRecord
 from computemesh.node_agent.migration.transfer.hmac import RecordHmac
 from computemesh.node_agent.migration.transfer.stream import RecordStream
 from computemesh.node_agent.platforms.linux.namespaces import punch_hole
+from computemesh.utils.errors import log_and_suppress
 
 BLOCK_SIZE = 4096
-"""Bytes. What changes of a process's memory changes by pages."""
+"""The unit of deduplication in bytes: one memory page."""
 HASH_SIZE = 16
-"""Bytes of a block's hash."""
+EMPTY_FILE_METADATA = archive.FILE_METADATA.pack(0, 0)
 BLOCKS_FILE, INDEX_FILE = "blocks", "index"
 ID_PATTERN = re.compile(r"[0-9a-f]{16}")
 
 Extents = Sequence[tuple[int, int]]
-"""Blocks: the number of the first, and how many follow each other; several of them in order."""
+"""Ranges of blocks, each given as its first block and a count."""
 
 
 class IndexEntry(msgspec.Struct, frozen=True, array_like=True):
-    """One record of a move, with its data or where these are."""
+    """A stored record."""
 
     kind: bytes
     name: bytes
     number: int
     size: int
     data: bytes = b""
-    """Of a short one, which has no blocks."""
+    """Small records are stored inline and have no extents."""
     extents: list[tuple[int, int]] = []
     hashes: bytes = b""
-    """One after the other, of each block."""
+    """The concatenated hashes of the blocks."""
 
 
 def validate_id(transfer_id: str) -> str:
-    """Let no other name than an image's pass: paths are made of it.
-
-    Raises:
-        MigrationError: it is none.
-    """
+    """Return a transfer or snapshot ID that is safe to use in a path, or raise `MigrationError`."""
     if not ID_PATTERN.fullmatch(transfer_id):
-        raise MigrationError(f"{transfer_id!r} is no image's name")
+        raise MigrationError(f"invalid snapshot ID {transfer_id!r}")
     return transfer_id
 
 
-def write_at(file: int, data: bytes | bytearray, start: int) -> None:
-    """Write all of `data` at a place in a file."""
-    view = memoryview(data)
-    while view:
-        written = os.pwrite(file, view, start)
-        view, start = view[written:], start + written
-
-
 def merge_extents(extents: Iterable[tuple[int, int]]) -> list[tuple[int, int]]:
-    """Return the same blocks in order, each once."""
+    """Sort extents and merge those that overlap or touch."""
     result: list[tuple[int, int]] = []
     for first, count in sorted(extents):
         end = first + count
@@ -91,7 +74,7 @@ def merge_extents(extents: Iterable[tuple[int, int]]) -> list[tuple[int, int]]:
 
 
 def subtract_extents(extents: Extents, others: Extents) -> list[tuple[int, int]]:
-    """Return the blocks of `runs` that are not among `others`; both are in order."""
+    """Return the parts of `extents` that are not in `others`. Both must be sorted."""
     result: list[tuple[int, int]] = []
     cursor = 0
     for first, count in extents:
@@ -112,86 +95,70 @@ def subtract_extents(extents: Extents, others: Extents) -> list[tuple[int, int]]
 
 @dataclass(frozen=True, slots=True)
 class SnapshotStore:
-    """The folder of some images of one capsule; all functions block."""
+    """The snapshots that one agent has taken of one process, or a replica of them. All methods block."""
 
     directory: Path
 
     def create_hasher(self) -> Callable[[bytes | memoryview], bytes]:
-        """Return what tells by what a block is known on this shelf.
+        """Return the hash function for this store's blocks.
 
-        GMAC, which takes less than half of SHA-256's time. Blocks with the same one can be made only by who knows its
-        key. That is made of the shelf's name, which is drawn by lot: no data that a task reads were made for it. Who
-        can read the shelf could write there, too; against them images have a seal.
+        GMAC is more than twice as fast as SHA-256. Constructing a collision requires the key, which is derived from the
+        store's random name, so a task's input cannot be crafted to collide. The snapshot's HMAC protects against
+        attackers with access to the store.
         """
-        from cryptography.hazmat.primitives.ciphers.aead import AESGCM  # not before there are images
+        from cryptography.hazmat.primitives.ciphers.aead import AESGCM  # Not available in the root service.
 
         return partial(AESGCM(sha256(self.directory.name.encode()).digest()).encrypt, bytes(12), b"")
 
     def list_snapshots(self) -> list[str]:
-        """Return the names of those that are whole, newest first."""
+        """Return the IDs of the committed snapshots, newest first."""
         with suppress(OSError):
             paths = [path for path in self.directory.iterdir() if ID_PATTERN.fullmatch(path.name)]
             return [path.name for path in sorted(paths, key=lambda path: path.stat().st_mtime_ns, reverse=True)]
         return []
 
     def read_index(self, snapshot_id: str) -> list[IndexEntry]:
-        """Return what an image consists of.
-
-        Raises:
-            MigrationError: it is not here, or not what it was.
-        """
+        """Read a snapshot's index, or raise `MigrationError` if it is missing or damaged."""
         try:
             contents = (self.directory / validate_id(snapshot_id) / INDEX_FILE).read_bytes()
             digest, payload = contents[:32], contents[32:]
             if sha256(payload).digest() == digest:
                 return msgspec.msgpack.decode(payload, type=list[IndexEntry])
         except (OSError, msgspec.DecodeError) as error:
-            raise MigrationError(f"the image {snapshot_id} cannot be read: {error}") from None
-        raise MigrationError(f"the image {snapshot_id} is damaged")
+            raise MigrationError(f"cannot read snapshot {snapshot_id}: {error}") from None
+        raise MigrationError(f"the index of snapshot {snapshot_id} is damaged")
 
     def get_extents(self, snapshot_ids: Iterable[str]) -> list[tuple[int, int]]:
-        """Return the blocks that any of these images needs; a damaged one needs none."""
+        """Return the blocks that these snapshots use, ignoring damaged indexes."""
         result: list[tuple[int, int]] = []
         for snapshot_id in snapshot_ids:
-            with suppress(MigrationError):
+            with log_and_suppress(MigrationError):
                 result += [extent for record in self.read_index(snapshot_id) for extent in record.extents]
         return merge_extents(result)
 
     def read_data(self, blocks_fd: int, record: IndexEntry) -> bytes:
-        """Return a record's data, read from the opened file of blocks.
-
-        Raises:
-            MigrationError: they are not what they were.
-        """
+        """Read a record's data, or raise `MigrationError` if it is damaged."""
         if not record.extents:
             return record.data
         if max(record.size, sum(count for _, count in record.extents) * BLOCK_SIZE) > CHUNK_SIZE:
-            raise MigrationError("an image of it claims more in a piece than there can be")
+            raise MigrationError(f"a snapshot record exceeds the limit of {CHUNK_SIZE} bytes")
         data = b"".join(os.pread(blocks_fd, count * BLOCK_SIZE, first * BLOCK_SIZE) for first, count in record.extents)
         data, hash_block = data[: record.size], self.create_hasher()
         hashes = b"".join(hash_block(data[start : start + BLOCK_SIZE]) for start in range(0, record.size, BLOCK_SIZE))
         if len(data) < record.size or hashes != record.hashes:
-            raise MigrationError("an image of it is damaged")
+            raise MigrationError("a block of the snapshot is damaged")
         return data
 
     def open_blocks(self, flags: int = os.O_RDONLY) -> int:
-        """Open the file of blocks.
-
-        Raises:
-            OSError: it cannot be.
-        """
+        """Open the blocks file and return its descriptor."""
         return os.open(self.directory / BLOCKS_FILE, flags | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
 
     def verify(self, snapshot_id: str) -> None:
-        """Read an image through.
-
-        Raises:
-            MigrationError: it is not here whole.
-        """
+        """Read a whole snapshot, and raise `MigrationError` if any part is missing or damaged."""
         try:
             blocks_fd = self.open_blocks()
         except OSError as error:
-            raise MigrationError(f"the image {snapshot_id} cannot be read: {error}") from None
+            raise MigrationError(f"cannot read snapshot {snapshot_id}: {error}") from None
         try:
             for record in self.read_index(snapshot_id):
                 self.read_data(blocks_fd, record)
@@ -199,11 +166,7 @@ class SnapshotStore:
             os.close(blocks_fd)
 
     def commit(self, snapshot_id: str, index: bytes, manifest: bytes) -> None:
-        """Put an image on the shelf whose blocks are there. From now on it counts as whole.
-
-        Raises:
-            OSError: there is no room.
-        """
+        """Atomically add a snapshot whose blocks are already written."""
         staging = self.directory / f".{validate_id(snapshot_id)}"
         shutil.rmtree(staging, ignore_errors=True)
         staging.mkdir(mode=0o700)
@@ -212,7 +175,7 @@ class SnapshotStore:
         staging.rename(self.directory / snapshot_id)
 
     def prune(self, snapshot_ids: Collection[str]) -> None:
-        """Remove all other images, and give back the room that they alone needed; with the last one all goes."""
+        """Delete all snapshots except `snapshot_ids` and free their blocks. An empty store is deleted."""
         existing = self.list_snapshots()
         retained = [snapshot_id for snapshot_id in existing if snapshot_id in snapshot_ids]
         if not retained:
@@ -221,7 +184,7 @@ class SnapshotStore:
             unused = subtract_extents(self.get_extents(expired), self.get_extents(retained))
             for snapshot_id in expired:
                 shutil.rmtree(self.directory / snapshot_id, ignore_errors=True)
-            with suppress(OSError):  # not every file system can
+            with log_and_suppress(OSError):  # Not every file system can punch holes.
                 self._free_blocks(unused)
 
     def _free_blocks(self, extents: Extents) -> None:
@@ -232,63 +195,40 @@ class SnapshotStore:
         finally:
             os.close(blocks_fd)
 
-    def _count_blocks(self) -> int:
-        """Return the number of the first block that no image has ever used."""
-        return max((sum(extent) for extent in self.get_extents(self.list_snapshots())), default=0)
-
     def trim(self) -> None:
-        """Give back what an image has left that did not come to its end."""
-        with suppress(OSError):
-            if self.list_snapshots():
-                os.truncate(self.directory / BLOCKS_FILE, self._count_blocks() * BLOCK_SIZE)
+        """Discard the blocks of an aborted snapshot."""
+        with log_and_suppress(OSError):
+            if snapshot_ids := self.list_snapshots():
+                end = max((first + count for first, count in self.get_extents(snapshot_ids)), default=0)
+                os.truncate(self.directory / BLOCKS_FILE, end * BLOCK_SIZE)
             else:
                 shutil.rmtree(self.directory)
 
 
 def encode_index(records: Sequence[IndexEntry]) -> bytes:
-    """Return an image's index, as `Shelf.records` reads it."""
+    """Serialize an index, prefixed with its SHA-256 digest."""
     payload = msgspec.msgpack.encode(records)
     return sha256(payload).digest() + payload
 
 
-StreamRecord = tuple[bytes, bytes, int, bytes | memoryview]
-"""A record: kind, name, number and data."""
-EMPTY_FILE_METADATA = bytes(16)
-"""What `baggage` says of a file without contents: its size and when it changed."""
-
-
 def replay(records: Iterable[StreamRecord], target: RecordStream, transfer_id: str, stored_hmac: RecordHmac) -> None:
-    """Send an image's records as the move `transfer_id`; their end only if they carry the image's `own` seal.
+    """Send stored records as a migration.
 
-    Raises:
-        MigrationError: they do not, or the target is gone.
+    If their signature is invalid, raise `MigrationError` instead of sending `END`. The target then discards them.
     """
-    compressor, signature = AdaptiveCompressor(), b""
+    compressor, signature = archive.AdaptiveCompressor(), b""
     for kind, name, number, data in records:
         if kind == END:
             signature = bytes(data)
             break
         stored_hmac.update(kind, name, number, data)
         if (kind, name) == (FILE, OUTBOX_FILE.encode()):
-            # Another copy may have said something else after that.
+            # Start a new output generation. The original process may have written other output after the snapshot.
             output_size = int.from_bytes(data[:8], "big")
             target.send(FILE, generation_filename(output_size, transfer_id).encode(), 0o644, EMPTY_FILE_METADATA)
         if kind == IMAGE_CHUNK:
             kind, data = compressor.encode(memoryview(data), target.speed)
         target.send(kind, name, number, data)
     if not stored_hmac.verify(signature):
-        raise MigrationError("its image is not what a machine with this one's key has saved, or was changed since")
+        raise MigrationError("the snapshot was modified or signed with a different migration key")
     target.send(END)
-
-
-def iter_records(stream: RecordStream) -> Iterator[StreamRecord]:
-    """Yield the records that come, up to their end; each one's data only until the next.
-
-    Raises:
-        MigrationError: the other end is gone, or sends more in one than there can be.
-    """
-    buffer, kind = memoryview(bytearray(CHUNK_SIZE)), b""
-    while kind != END:
-        record = stream.receive(buffer)
-        kind = record[0]
-        yield record

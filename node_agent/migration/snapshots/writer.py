@@ -10,8 +10,6 @@ import os
 import socket
 import sys
 import time
-from contextlib import suppress
-from math import inf
 from pathlib import Path
 
 from computemesh.node_agent.migration import MigrationError
@@ -21,17 +19,17 @@ from computemesh.node_agent.migration.snapshots.store import (
     IndexEntry,
     SnapshotStore,
     encode_index,
-    iter_records,
-    write_at,
 )
+from computemesh.node_agent.migration.transfer.archive import iter_records, write_at
 from computemesh.node_agent.migration.transfer.relay import HELPER_PEER
 from computemesh.node_agent.migration.transfer.stream import MESSAGE, RecordStream
 from computemesh.node_agent.platforms.processes import lower_own_priority
 from computemesh.protocol.base import Message
 from computemesh.protocol.channel import Channel, PipeTransport
+from computemesh.utils.errors import log_and_suppress
 
 MAX_INLINE_SIZE = 256
-"""Bytes of data that stand in the image's index."""
+"""Records of up to this many bytes are stored in the index."""
 
 
 class BeginSnapshot(Message, frozen=True, tag="begin"):
@@ -56,10 +54,7 @@ class StoreMemory(Message, frozen=True, tag="store-memory"):
 
 
 class BlockWriter:
-    """Takes the records of a move as a `Wire` does, and keeps them; what the newest image has already it keeps once."""
-
-    speed = inf
-    """What is kept here is not compressed for a slow way."""
+    """Appends records to a store, reusing the blocks of its newest snapshot."""
 
     def __init__(self, store: SnapshotStore, quota: int) -> None:
         self._quota = quota
@@ -67,44 +62,31 @@ class BlockWriter:
         self._block_by_hash: dict[bytes, int] = {}
         self._hash_block = store.create_hasher()
         for snapshot_id in store.list_snapshots()[:1]:
-            with suppress(MigrationError):  # of one that is damaged nothing is used
+            with log_and_suppress(MigrationError):  # Reuse nothing if the index is damaged.
                 for record in store.read_index(snapshot_id):
                     blocks = (block for first, count in record.extents for block in range(first, first + count))
-                    hashes = (
-                        record.hashes[offset : offset + HASH_SIZE] for offset in range(0, len(record.hashes), HASH_SIZE)
-                    )
+                    hashes = (record.hashes[i : i + HASH_SIZE] for i in range(0, len(record.hashes), HASH_SIZE))
                     self._block_by_hash.update(zip(hashes, blocks, strict=True))
         store.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._blocks_fd = store.open_blocks(os.O_RDWR | os.O_CREAT)
         self._next_block = -(-os.fstat(self._blocks_fd).st_size // BLOCK_SIZE)
-        """The block that is written next."""
         self.size = self.new_bytes = 0
-        """Bytes of all records, and how many of them were new."""
+        """Bytes before and after deduplication."""
 
-    def send(self, kind: bytes, name: bytes = b"", number: int = 0, data: bytes | memoryview = b"") -> None:
-        """Take one record. The last has the image's seal.
-
-        Raises:
-            MigrationError: there is no room for it.
-        """
+    def append(self, kind: bytes, name: bytes, number: int, data: bytes | memoryview) -> None:
+        """Store a record, or raise `MigrationError` if it exceeds the quota."""
         size = len(data)
         if size <= MAX_INLINE_SIZE:
             self.records.append(IndexEntry(kind, name, number, size, bytes(data)))
             return
         extents: list[tuple[int, int]] = []
         hashes, new_blocks = bytearray(), list[memoryview]()
-        view, by_hash, hash_block, start, extent_end = (
-            memoryview(data),
-            self._block_by_hash,
-            self._hash_block,
-            self._next_block,
-            -1,
-        )
+        view, start, extent_end = memoryview(data), self._next_block, -1
         for offset in range(0, size, BLOCK_SIZE):
             block = view[offset : offset + BLOCK_SIZE]
-            digest = hash_block(block)
+            digest = self._hash_block(block)
             hashes += digest
-            index = by_hash.setdefault(digest, start + len(new_blocks))
+            index = self._block_by_hash.setdefault(digest, start + len(new_blocks))
             if index == start + len(new_blocks):
                 new_blocks.append(block)
             if index == extent_end:
@@ -119,9 +101,7 @@ class BlockWriter:
     def _write(self, data: bytes, blocks: int) -> None:
         self.new_bytes += len(data)
         if self.new_bytes > self._quota:
-            raise MigrationError(
-                "there is no room for it where images are kept (computemesh.checkpoints.snapshot-quota)"
-            )
+            raise MigrationError("not enough space for the snapshot (see computemesh.checkpoints.snapshot-quota)")
         write_at(self._blocks_fd, data, self._next_block * BLOCK_SIZE)
         self._next_block += blocks
 
@@ -141,16 +121,15 @@ class _SnapshotWriter:
     def store_memory(self) -> dict[str, float]:
         lower_own_priority(self._request.dedicated)
         self._store_records()
-        self._store.commit(
-            self._request.snapshot_id, encode_index(self._recorder.records), self._request.manifest.encode()
-        )
+        index = encode_index(self._recorder.records)
+        self._store.commit(self._request.snapshot_id, index, self._request.manifest.encode())
         return {"bytes": self._recorder.size, "new_bytes": self._recorder.new_bytes, "cpu_seconds": time.process_time()}
 
     def _store_records(self) -> None:
         for record in iter_records(self._helper):
             if record[0] == MESSAGE:
                 return
-            self._recorder.send(*record)
+            self._recorder.append(*record)
 
 
 def main() -> None:

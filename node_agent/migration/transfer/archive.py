@@ -1,7 +1,7 @@
-"""What travels with a capsule: the images of its processes, sent while CRIU still writes them, and its folder.
+"""Serialize the CRIU images and the task directory of a process as a stream of records.
 
-What comes is not believed: no name leads out of the folder that was made for it, and links are made last, when there
-is nothing more to be written through them.
+Received records are untrusted. Paths must stay inside the destination, and symlinks are created last so that nothing is
+written through them. Transfer failures raise `MigrationError`.
 """
 
 from __future__ import annotations
@@ -25,41 +25,43 @@ from computemesh.node_agent.migration.transfer.stream import RecordStream
 from computemesh.node_agent.platforms.linux.namespaces import punch_hole
 
 MANIFEST = "manifest.json"
-"""In the folder of a capsule's images: what it needs on the machine that it goes to."""
 CHUNK_SIZE = 4 << 20
 POLL_INTERVAL = 0.003
-"""Between two looks at images that grow."""
+"""Seconds between checks for new image data during a dump."""
 PAGES_PATTERN = re.compile(r"pages-\d+\.img")
-"""The images that hold memory: nearly all of it, and only ever written at their end."""
+"""The images that hold memory. CRIU only appends to them, so they can be sent during the dump."""
 IMAGE_PATTERN = re.compile(r"[\w.-]+\.img")
 ALIGNMENT = max(4096, mmap.ALLOCATIONGRANULARITY)
-_FILE_METADATA = struct.Struct("!QQ")
+FILE_METADATA = struct.Struct("!QQ")  # Size, and modification time in nanoseconds.
 _MMAP_FLAGS = mmap.MAP_SHARED | getattr(mmap, "MAP_POPULATE", 0) if hasattr(mmap, "MAP_SHARED") else 0
 
-FIRST_PAGES_IMAGE, ZEROS = "pages-1.img", bytes(4 << 20)
-"""The first image of memory that CRIU writes, and what is written into it before: so much at once that it lies in large
-pages. CRIU gets such, and not those that a smaller piece has just given back."""
-
+FIRST_PAGES_IMAGE = "pages-1.img"
+ZEROS = bytes(4 << 20)
+"""Large enough that writing it allocates huge pages, which CRIU then reuses."""
 COMPRESSION_SPEED = 60e6
-"""Bytes per second: a core compresses about as many."""
-MAX_COMPRESSED_RATIO, COMPRESSION_BACKOFF = 0.8, 16
+"""Approximate bytes per second that one core compresses."""
+MAX_COMPRESSED_RATIO = 0.8
+COMPRESSION_BACKOFF = 16
+"""Number of chunks to send uncompressed after one has compressed poorly."""
 
-IMAGE_CHUNK, COMPRESSED_CHUNK, DIRECTORY, FILE, FILE_CHUNK, LINK, FIFO, END = (
-    bytes([letter]) for letter in b"IZDFWLPE"
-)
-MEMORY = b"M"
-"""Kind of the records of memory that follows (`following`)."""
+# Record kinds. A record's number is the file offset for chunks, and the mode for directory entries.
+IMAGE_CHUNK, COMPRESSED_CHUNK, FILE_CHUNK = b"I", b"Z", b"W"
+DIRECTORY, FILE, LINK, FIFO = b"D", b"F", b"L", b"P"
+MEMORY = b"M"  # Post-copy traffic.
+END = b"E"
+
+StreamRecord = tuple[bytes, bytes, int, bytes | memoryview]
+"""Kind, name, number and data."""
 
 
 class AdaptiveCompressor:
-    """Compresses memory for a slow way, as long as that makes it less."""
+    """Compresses image chunks if the connection is slow and the data compresses well."""
 
     def __init__(self) -> None:
         self._backoff = 0
-        """Pieces that go as they are, since the last one had not become less."""
 
     def encode(self, chunk: memoryview, speed: float) -> tuple[bytes, bytes | memoryview]:
-        """Return kind and data of the record for `piece`, over a connection of so many bytes per second."""
+        """Return the record kind and data for `chunk`, given the connection's `speed` in bytes per second."""
         self._backoff -= 1
         if speed < COMPRESSION_SPEED and self._backoff < 0:
             compressed = zlib.compress(chunk, 1)
@@ -70,18 +72,16 @@ class AdaptiveCompressor:
 
 
 def send_images(stream: RecordStream, images_fd: int, written: threading.Event | None = None) -> None:
-    """Send what is in the folder `images` until all is `written` (None: it is); the memory that it takes is given back
-    on the way.
+    """Send the images in a directory, freeing their memory as they are sent.
 
-    Raises:
-        MigrationError: the other end is gone.
+    If `written` is given, keep polling for new data until it is set.
     """
     sent: dict[str, int] = {}
     compressor = AdaptiveCompressor()
     while True:
         last = written is None or written.is_set()
         for name in sorted(os.listdir(images_fd)):
-            # The others are small, and may be written anew until the end.
+            # CRIU may rewrite the other images until the dump ends.
             if PAGES_PATTERN.fullmatch(name) or (last and IMAGE_PATTERN.fullmatch(name)):
                 sent[name] = _send_image(stream, images_fd, name, sent.get(name, 0), last, compressor)
         if last:
@@ -92,18 +92,18 @@ def send_images(stream: RecordStream, images_fd: int, written: threading.Event |
 def _send_image(
     stream: RecordStream, images_fd: int, name: str, start: int, last: bool, compressor: AdaptiveCompressor
 ) -> int:
-    """Send an image from `start` on, straight from its own pages; return how far it was sent."""
+    """Send an image from offset `start` and return the offset reached."""
     image = os.open(name, os.O_RDWR | os.O_NOFOLLOW, dir_fd=images_fd)
     try:
         size = os.fstat(image).st_size
         end = size if last else size // ALIGNMENT * ALIGNMENT
         while start < end:
             length = min(CHUNK_SIZE, end - start)
-            # Never closed by hand: after an error somebody may still hold a part of it.
+            # Not closed explicitly, because a traceback may still hold a view of it.
             pages = mmap.mmap(image, length, _MMAP_FLAGS, mmap.PROT_READ, offset=start)
             kind, data = compressor.encode(memoryview(pages), stream.speed)
             stream.send(kind, name.encode(), start, data)
-            with contextlib.suppress(OSError):  # not every file system can
+            with contextlib.suppress(OSError):  # Not every file system can punch holes.
                 punch_hole(image, start, length)
             start += length
     finally:
@@ -112,14 +112,10 @@ def _send_image(
 
 
 def reserve_memory(images_fd: int, size: int) -> None:
-    """Have the system find so many bytes of memory for a folder of images before CRIU needs them.
+    """Allocate `size` bytes in the image directory before the task is suspended.
 
-    It may have to take them from a file's copy, or from the host of a virtual machine: half a second for 400 MB, for
-    which a task would stand still otherwise. Such a host takes free memory back at any moment, so they are held until
-    CRIU empties its first image of memory, to fill it.
-
-    Raises:
-        OSError: there is less.
+    Reclaiming memory from the page cache or a hypervisor takes about 0.5 s per 400 MB, which would add to the downtime.
+    A hypervisor can take free memory back at any time, so the reservation is a file that CRIU overwrites.
     """
     fd = os.open(FIRST_PAGES_IMAGE, os.O_WRONLY | os.O_CREAT, 0o600, dir_fd=images_fd)
     try:
@@ -130,21 +126,15 @@ def reserve_memory(images_fd: int, size: int) -> None:
 
 
 def send_directory(stream: RecordStream, directory: Path) -> None:
-    """Send the folder of a capsule that stands still, as `send_files` does, and then the end of all."""
+    """Send the task directory and end the archive."""
     send_files(stream, directory)
     stream.send(END)
 
 
 def send_files(stream: RecordStream, directory: Path) -> None:
-    """Send the folder of a capsule that stands still.
-
-    Of what the capsule said only that goes along which its worker may not have passed on.
-
-    Raises:
-        MigrationError: the other end is gone, or a file cannot be read.
-    """
+    """Send the task directory of a suspended process, without the output that the worker has acknowledged."""
     try:
-        # The task may have made anything of it.
+        # Do not trust this to be a regular file.
         with open(os.open(directory / OFFSET_FILE, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:  # noqa: PTH123
             acknowledged = int.from_bytes(file.read(8), "big")
         for parent, subdirectories, files, dir_fd in os.fwalk(directory):
@@ -162,12 +152,12 @@ def send_files(stream: RecordStream, directory: Path) -> None:
                     start = acknowledged // ALIGNMENT * ALIGNMENT if path == OUTBOX_FILE.encode() else 0
                     _send_file(stream, path, status, os.open(name, os.O_RDONLY | os.O_NOFOLLOW, dir_fd=dir_fd), start)
     except OSError as error:
-        raise MigrationError(f"its files cannot be read: {error}") from None
+        raise MigrationError(f"cannot read the task's files: {error}") from None
 
 
 def _send_file(stream: RecordStream, path: bytes, status: os.stat_result, file: int, start: int) -> None:
     try:
-        stream.send(FILE, path, stat.S_IMODE(status.st_mode), _FILE_METADATA.pack(status.st_size, status.st_mtime_ns))
+        stream.send(FILE, path, stat.S_IMODE(status.st_mode), FILE_METADATA.pack(status.st_size, status.st_mtime_ns))
         for begin, end in _iter_data_ranges(file, start):
             for offset in range(begin, end, CHUNK_SIZE):
                 stream.send(FILE_CHUNK, b"", offset, os.pread(file, min(CHUNK_SIZE, end - offset), offset))
@@ -176,7 +166,7 @@ def _send_file(stream: RecordStream, path: bytes, status: os.stat_result, file: 
 
 
 def _iter_data_ranges(file: int, start: int) -> Iterator[tuple[int, int]]:
-    """Yield from where to where there is data in a file, from `start` on; the rest are holes."""
+    """Yield the start and end of each data range in a sparse file."""
     while True:
         try:
             begin = os.lseek(file, start, os.SEEK_DATA)
@@ -188,14 +178,19 @@ def _iter_data_ranges(file: int, start: int) -> Iterator[tuple[int, int]]:
         yield begin, start
 
 
-def receive(stream: RecordStream, images_fd: int, directory: Path, max_size: int) -> None:
-    """Write images and folder of a capsule that comes, until the end of all; its files may take `most` bytes.
+def iter_records(stream: RecordStream) -> Iterator[StreamRecord]:
+    """Yield records up to and including `END`. Each record's data is valid only until the next is read."""
+    buffer, kind = memoryview(bytearray(CHUNK_SIZE)), b""
+    while kind != END:
+        record = stream.receive(buffer)
+        kind = record[0]
+        yield record
 
-    Raises:
-        MigrationError: the other end is gone, what it sends is no capsule, or there is no room for it.
-    """
+
+def receive(stream: RecordStream, images_fd: int, directory: Path, max_size: int) -> None:
+    """Extract the images into `images_fd`, and up to `max_size` bytes of task files into `directory`."""
     links: list[tuple[Path, bytes]] = []
-    image_fds: dict[str, int] = {}
+    open_images: dict[str, int] = {}
     file, mtime, remaining = -1, 0, max_size
     buffer = memoryview(bytearray(CHUNK_SIZE))
     try:
@@ -204,14 +199,14 @@ def receive(stream: RecordStream, images_fd: int, directory: Path, max_size: int
             if kind not in (IMAGE_CHUNK, COMPRESSED_CHUNK):
                 remaining -= size
             if remaining < 0 or size > CHUNK_SIZE:
-                raise MigrationError(f"its files are more than the {max_size >> 20} MB that it said")
+                raise MigrationError(f"the task's files exceed the declared size of {max_size >> 20} MB")
             data = buffer[:size]
             stream.read_into(data)
             if kind == COMPRESSED_CHUNK:
-                write_at(_open_image(images_fd, name, image_fds), _decompress(data), number)
+                write_at(_open_image(images_fd, name, open_images), _decompress(data), number)
                 continue
             if kind in (IMAGE_CHUNK, FILE_CHUNK):
-                write_at(_open_image(images_fd, name, image_fds) if kind == IMAGE_CHUNK else file, data, number)
+                write_at(_open_image(images_fd, name, open_images) if kind == IMAGE_CHUNK else file, data, number)
                 continue
             _close(file, mtime)
             file, path = -1, directory / _validate_path(name)
@@ -220,40 +215,39 @@ def receive(stream: RecordStream, images_fd: int, directory: Path, max_size: int
                 path.chmod(number & 0o777)
             elif kind == LINK:
                 if path.parent == directory:
-                    raise MigrationError("a link cannot stand for a part of a capsule's folder")
+                    raise MigrationError(f"{path.name!r} in the task directory must not be a symlink")
                 links.append((path, bytes(data)))
             elif kind == FIFO:
                 os.mkfifo(path)
                 path.chmod(number & 0o777)
             elif kind == FILE:
                 file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-                length, mtime = _FILE_METADATA.unpack(data)
+                length, mtime = FILE_METADATA.unpack(data)
                 os.fchmod(file, number & 0o777)
                 os.ftruncate(file, length)
             else:
-                raise MigrationError(f"{stream.peer.name} sends what is no part of a capsule")
-        # The deepest first: none is made through another.
+                raise MigrationError(f"{stream.peer.name} sent an unexpected record of kind {kind!r}")
+        # Deepest first, so that no symlink is created through another.
         for path, target in sorted(links, key=lambda link: -len(link[0].parts)):
             path.symlink_to(os.fsdecode(target))
         if not all((directory / name).exists() for name in (INBOX_DIR, OUTBOX_FILE, OFFSET_FILE)):
-            raise MigrationError(f"{stream.peer.name} sent no capsule's folder")
+            raise MigrationError(f"{stream.peer.name} sent an incomplete task directory")
     except OSError as error:
-        raise MigrationError(f"it cannot be written here: {error}") from None
+        raise MigrationError(f"cannot write the received files: {error}") from None
     finally:
         _close(file, mtime)
-        for image in image_fds.values():
+        for image in open_images.values():
             os.close(image)
 
 
 def _decompress(data: memoryview) -> memoryview:
-    """Return what was packed; never more than one piece, whatever it claims to be."""
     decompressor = zlib.decompressobj()
     try:
         chunk = decompressor.decompress(data, CHUNK_SIZE + 1)
     except zlib.error as error:
-        raise MigrationError(f"it arrives damaged: {error}") from None
+        raise MigrationError(f"cannot decompress an image chunk: {error}") from None
     if not decompressor.eof or len(chunk) > CHUNK_SIZE:
-        raise MigrationError("it sends more in a piece than there can be")
+        raise MigrationError(f"a compressed chunk is truncated or exceeds {CHUNK_SIZE} bytes")
     return memoryview(chunk)
 
 
@@ -263,23 +257,25 @@ def _close(file: int, mtime: int) -> None:
         os.close(file)
 
 
-def _open_image(images_fd: int, name: bytes, image_fds: dict[str, int]) -> int:
+def _open_image(images_fd: int, name: bytes, open_images: dict[str, int]) -> int:
     filename = name.decode("ascii", "replace")
     if not IMAGE_PATTERN.fullmatch(filename):
-        raise MigrationError(f"{filename!r} is no image")
-    if filename not in image_fds:
-        image_fds[filename] = os.open(filename, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=images_fd)
-    return image_fds[filename]
+        raise MigrationError(f"invalid CRIU image name {filename!r}")
+    if filename not in open_images:
+        open_images[filename] = os.open(filename, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=images_fd)
+    return open_images[filename]
 
 
 def _validate_path(name: bytes) -> Path:
     path = Path(os.fsdecode(name))
     if path.is_absolute() or ".." in path.parts or not path.parts:
-        raise MigrationError(f"{path} is no place in a capsule's folder")
+        raise MigrationError(f"{path} is not inside the task directory")
     return path
 
 
-def write_at(file: int, view: memoryview, start: int) -> None:
+def write_at(file: int, data: bytes | bytearray | memoryview, start: int) -> None:
+    """Write all of `data` at offset `start`."""
+    view = memoryview(data)
     while view:
         written = os.pwrite(file, view, start)
         view, start = view[written:], start + written

@@ -1,20 +1,22 @@
-"""The conversation of two agents about one capsule, step by step; each function is one side's, and blocks.
+"""The migration protocol between two nodes. All functions block and raise `MigrationError` on failure.
 
-    source                              target
-    offer       what it needs       →
-                                    ←   hear_offer …            welcome, or why not
-    send        images, folder      →   take
-                                    ←   wait_for_word           it is here, and stands still
-    let_speak   speak               →                           to the driver: arrived
-                                    ←                           spoken
+::
 
-Where the memory follows, the target makes the capsule anew only once it may speak, since it needs pages for that:
+    source                          target
+    offer, manifest           ->
+                              <-    nonce, or a rejection
+    images, task directory    ->    (restores the process, suspended)
+                              <-    acknowledgment
+    handoff with statistics   ->    (reports "arrived" to the driver)
+                              <-    acknowledgment
 
-    send        images, folder      →   take
-    let_follow  speak               →                           to the driver: arrived
-                memory              ⇄                           to the driver, at the end: arrived with all
+With post-copy, the handoff comes first, because the restore already needs pages::
 
-Until it says "speak" the source may let the capsule go on, whatever happens; from then on both wait.
+    images, task directory    ->
+    handoff with statistics   ->    (restores the process and reports "arrived")
+    pages                     <->   (reports "arrived" again when all pages are loaded)
+
+Before the handoff, the source may resume its copy at any time. After it, both nodes wait for the scheduler.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ import os
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -36,21 +38,21 @@ from computemesh.node_agent.migration.container.mounts import validate_name
 from computemesh.node_agent.migration.postcopy.transport import relay_pages
 from computemesh.node_agent.migration.transfer.archive import send_directory, send_images
 from computemesh.node_agent.migration.transfer.stream import RecordStream
+from computemesh.utils.errors import log_and_suppress
 
 MAX_OFFER_SIZE = 1024
-"""Bytes of what a stranger may say."""
+"""Bytes to read from a peer before its transfer is authorized."""
 DISK_MARGIN = 64 << 20
-"""Bytes that a capsule's files may have grown by while it was being looked at."""
+"""Bytes by which a task's files may grow between the inspection and the dump."""
 
 
 @dataclass(frozen=True, slots=True)
 class TransferOffer:
-    """Which capsule it is about."""
+    """The first message of a transfer, which identifies the process."""
 
     name: str
     transfer_id: str
     post_copy: bool = False
-    """Its memory comes behind it, while it runs."""
 
 
 @contextmanager
@@ -62,26 +64,22 @@ def closing_fd(fd: int) -> Iterator[int]:
         os.close(fd)
 
 
-# ---------------------------------------------------------------- the source
+# Source side
 
 
-def send_offer(stream: RecordStream, offer: TransferOffer, manifest: Manifest) -> dict[str, Any]:
-    """Ask the target whether it can take the capsule that `manifest` describes; return its welcome.
-
-    Raises:
-        MigrationError: it cannot, with its reason; as all functions here, also when the connection breaks.
-    """
+def send_offer(stream: RecordStream, offer: TransferOffer, manifest: Manifest) -> str:
+    """Offer a process and return the target's nonce, or raise `TransferRejectedError`."""
     stream.send_message(name=offer.name, transfer_id=offer.transfer_id, post_copy=offer.post_copy)
     stream.send_message(manifest=msgspec.to_builtins(manifest))
-    return stream.receive_message()
+    return str(stream.receive_message()["nonce"])
 
 
 def send_process(
     stream: RecordStream, images_fd: int, directory: Path, dump: Callable[[], object], post_copy: bool = False
-) -> dict[str, Any]:
-    """Have the capsule saved, and send its images meanwhile; then its folder. Return figures of it.
+) -> dict[str, object]:
+    """Call `dump` while streaming its images, then send the task directory. Runs in the helper.
 
-    Unless its memory follows it stands at the target then, ready to go on.
+    Without post-copy, also wait until the target has restored the process. Return the transfer statistics.
     """
     start_time, written = time.monotonic(), threading.Event()
     errors: list[Exception] = []
@@ -89,7 +87,7 @@ def send_process(
     def stream_images() -> None:
         try:
             send_images(stream, images_fd, written)
-        except Exception as error:  # it is raised below, where somebody waits
+        except Exception as error:  # Raised again in the calling thread.
             errors.append(error)
 
     sender = threading.Thread(target=stream_images, name="images", daemon=True)
@@ -97,11 +95,10 @@ def send_process(
     try:
         dump()
     except MigrationError:
-        # What is on its way is of no use, and the other end learns it by the connection's end.
+        # The disconnect makes the target discard the partial dump.
         stream.close()
         raise
     finally:
-        dump_end = time.monotonic()
         written.set()
         sender.join()
     if errors:
@@ -109,44 +106,32 @@ def send_process(
     send_directory(stream, directory)
     if not post_copy:
         stream.receive_message()
-    return {
-        "bytes": stream.bytes_sent,
-        "dump_seconds": dump_end - start_time,
-        "downtime": time.monotonic() - start_time,
-        "post_copy": post_copy,
-    }
+    return {"bytes": stream.bytes_sent, "downtime": time.monotonic() - start_time, "post_copy": post_copy}
 
 
-def hand_off(stream: RecordStream, statistics: dict[str, Any]) -> None:
-    """Have the target tell the driver that the capsule is there; when this returns both copies wait for the scheduler.
-
-    Raises:
-        MigrationError: the target could not, and has ended its copy. Nobody but us has the capsule now.
-    """
-    message: dict[str, Any] = {}
-    # Whatever breaks now, the target may have spoken or not: the scheduler will say.
-    with suppress(MigrationError, ValueError):
+def hand_off(stream: RecordStream, statistics: dict[str, object]) -> None:
+    """Let the target report the arrival. Raise `MigrationError` only if the target has discarded its copy."""
+    message: dict[str, object] = {}
+    # After a connection error, only the scheduler knows whether the target has reported.
+    with log_and_suppress(MigrationError, ValueError):
         stream.send_message(**statistics)
         message = stream.receive_unchecked()
     if message.get("error"):
         raise MigrationError(f"{stream.peer.name}: {message['error']}")
 
 
-def hand_off_post_copy(stream: RecordStream, statistics: dict[str, Any], pages: RecordStream) -> None:
-    """Have the target make the capsule and speak, and give it its memory until it has all, or one of us has ended.
-
-    Whatever breaks: the scheduler will say what becomes of the copy here.
-    """
-    with suppress(MigrationError):
+def hand_off_post_copy(stream: RecordStream, statistics: dict[str, object], pages: RecordStream) -> None:
+    """Hand off and serve pages until the transfer ends. The scheduler resolves any failure."""
+    with log_and_suppress(MigrationError):
         stream.send_message(**statistics)
         relay_pages(stream, pages)
 
 
-# ---------------------------------------------------------------- the target
+# Target side
 
 
 def receive_offer(stream: RecordStream) -> TransferOffer:
-    """Return which capsule another agent offers; no more is read of one that nobody has announced."""
+    """Read and validate the first message of a connection."""
     message = stream.receive_unchecked(MAX_OFFER_SIZE)
     offer = TransferOffer(str(message.get("name")), str(message.get("transfer_id")), message.get("post_copy") is True)
     validate_name(offer.name)
@@ -154,16 +139,14 @@ def receive_offer(stream: RecordStream) -> TransferOffer:
 
 
 def receive_manifest(stream: RecordStream) -> Manifest:
-    """Return what the offered capsule needs."""
+    """Read the requirements of the offered process."""
     try:
         return msgspec.convert(stream.receive_message().get("manifest"), Manifest)
     except msgspec.ValidationError as error:
-        raise MigrationError(
-            f"{stream.peer.name} says what it needs in words that are not known here: {error}"
-        ) from None
+        raise MigrationError(f"{stream.peer.name} sent an invalid manifest: {error}") from None
 
 
 def wait_for_handoff(stream: RecordStream) -> dict[str, Any]:
-    """Say that the capsule is here, and wait until its source leaves it to the scheduler; return the move's figures."""
+    """Acknowledge the restore, wait for the handoff and return its statistics."""
     stream.send_message()
     return stream.receive_message()

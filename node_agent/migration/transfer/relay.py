@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
-from typing import Any, TypeVar
+from typing import TypeVar
 
 import msgspec
 
@@ -16,57 +16,44 @@ from computemesh.node_agent.migration import MigrationError, compatibility
 from computemesh.node_agent.migration.compatibility import Manifest
 from computemesh.node_agent.migration.helper.client import replay_snapshot
 from computemesh.node_agent.migration.helper.protocol import ReplaySnapshot
-from computemesh.node_agent.migration.snapshots.store import StreamRecord, iter_records
-from computemesh.node_agent.migration.transfer.archive import END
+from computemesh.node_agent.migration.transfer.archive import END, StreamRecord, iter_records
 from computemesh.node_agent.migration.transfer.stream import RecordStream
 from computemesh.security.certificates import Peer, Role
 
-HELPER_PEER = Peer(Role.NODE, "this machine's service for moving", 0)
+HELPER_PEER = Peer(Role.NODE, "the local migration helper", 0)
 T = TypeVar("T")
 HelperCall = Callable[[int], T]
-"""Has the service write to, or read from, a descriptor, and returns when it is done."""
+"""A blocking helper request that reads from or writes to the given socket descriptor."""
 
 
 def read_manifest(manifest_fd: int) -> Manifest:
-    """Return what the capsule needs that the open file `manifest` describes.
-
-    Root's own program does not know what is installed for tasks: that is added.
-    """
+    """Read a manifest from the helper and add the Python packages, which the helper cannot see."""
     with open(manifest_fd, "rb", closefd=False) as file:
         manifest = msgspec.json.decode(file.read(), type=Manifest)
     return replace(manifest, packages=compatibility.list_packages())
 
 
 def write_manifest(manifest_fd: int, manifest: Manifest) -> None:
-    """Write down what a capsule that comes needs, if what is installed here is what it had.
-
-    Raises:
-        MigrationError: it is not.
-    """
+    """Pass a manifest to the helper, or raise `MigrationError` if its Python packages do not match."""
     if reason := compatibility.find_package_mismatch(manifest.packages, compatibility.list_packages()):
         raise MigrationError(reason)
     with open(manifest_fd, "wb", closefd=False) as file:
         file.write(msgspec.json.encode(replace(manifest, packages={})))
 
 
-def send(
-    stream: RecordStream, dump: HelperCall[dict[str, Any]], post_copy: bool
-) -> tuple[dict[str, Any], RecordStream]:
-    """Have the service save a capsule, and pass on what it writes.
-
-    Return figures of it, and the stream by which its memory `follows`, closed if it does not.
-    """
+def send(stream: RecordStream, dump: HelperCall[T], post_copy: bool) -> tuple[T, RecordStream]:
+    """Relay a dump to the target. Return its result and the helper's stream, which stays open only for post-copy."""
     return _run_relay(dump, lambda local: _forward(local, stream, wait=not post_copy), post_copy)
 
 
 def receive(stream: RecordStream, nonce: str, read: HelperCall[None], post_copy: bool) -> RecordStream:
-    """Welcome a capsule, and pass on what comes of it, which must carry that `seal`; return such a stream."""
-    stream.send_message(nonce=nonce, post_copy=post_copy)
+    """Accept an offer and relay the dump. Return the helper's stream, which stays open only for post-copy."""
+    stream.send_message(nonce=nonce)
     return _run_relay(read, lambda local: _forward(stream, local, wait=False), post_copy)[1]
 
 
 def replay(stream: RecordStream, request: ReplaySnapshot, records: Iterable[StreamRecord]) -> None:
-    """Have the service make a move of an image, whose `pieces` it reads, and pass on what it writes."""
+    """Pass stored `records` through the helper, which verifies and signs them, and on to the target."""
 
     def feed(local: RecordStream) -> None:
         last = b""
@@ -93,7 +80,7 @@ def replay(stream: RecordStream, request: ReplaySnapshot, records: Iterable[Stre
 def _run_relay(
     call: HelperCall[T], forward: Callable[[RecordStream], None], keep_open: bool = False
 ) -> tuple[T, RecordStream]:
-    """Have the service work at one end of a stream, and carry at the other, which `stays` open if all goes well."""
+    """Run `call` and `forward` concurrently at the two ends of a socket pair."""
     agent_end, helper_end = socket.socketpair()
     local = RecordStream(agent_end, HELPER_PEER)
     with ThreadPoolExecutor(1) as executor, contextlib.ExitStack() as stack:
@@ -103,7 +90,7 @@ def _run_relay(
             forward(local)
         except MigrationError as error:
             local.close()
-            # Where the service gave up first its reason is the better one.
+            # If the helper failed first, its error explains the closed stream.
             helper_error = future.exception()
             raise (helper_error if helper_error is not None and HELPER_PEER.name in str(error) else error) from None
         if not keep_open:
@@ -114,13 +101,13 @@ def _run_relay(
 
 
 def call_helper(call: HelperCall[T], helper_end: socket.socket) -> T:
-    """Have the service work at its end of a stream, close that, and return figures."""
+    """Run a helper request on a socket, then close the socket."""
     with helper_end:
         return call(helper_end.fileno())
 
 
 def _forward(source: RecordStream, target: RecordStream, wait: bool) -> None:
-    """Pass all records on, and then, if the source waits for it, the target's word that it has them."""
+    """Forward all records. With `wait`, also pass the target's acknowledgment back."""
     for record in iter_records(source):
         target.send(*record)
     if wait:

@@ -1,7 +1,7 @@
-"""One agent speaks with another about a capsule, over mutually authenticated TLS.
+"""Record framing for migration traffic, over mutual TLS between agents or over a local socket to the helper.
 
-Records are a head, a name and data; nothing that comes is unpickled. Sockets block, and each side has a thread for
-them: that way a core encrypts a gigabyte a second.
+A record has a kind, a name, a number and data. Nothing is unpickled. The sockets block and are used from threads, which
+lets one core encrypt about 1 GB/s.
 """
 
 from __future__ import annotations
@@ -18,55 +18,54 @@ from typing import Any, cast
 from computemesh.node_agent.migration import MigrationError, TransferRejectedError
 from computemesh.security.certificates import MeshSSLContext, Peer, parse_peer
 
-RECORD_HEADER = struct.Struct("!cHQQ")
+RECORD_HEADER = struct.Struct("!cHQQ")  # Kind, name length, number, data length.
 MESSAGE = b"J"
-"""Kind of a record whose data is a JSON document; the others are `baggage`'s."""
+"""The record kind for JSON messages. See `archive` for the others."""
 MAX_MESSAGE_SIZE = 64 << 20
 HANDSHAKE_TIMEOUT = 10.0
 IDLE_TIMEOUT = 300.0
-"""How long the other may be busy; its machine's or cable's end is noticed within `LOST_SECONDS`."""
+"""Seconds to wait for a busy peer. An unreachable peer is detected within `KEEPALIVE_TIMEOUT`."""
 LINGER_TIMEOUT = 2.0
 KEEPALIVE_TIMEOUT = 5
 MAX_COALESCED_SIZE = 8192
-"""Bytes of data that go in one packet with what stands before them."""
+"""Data of up to this many bytes is sent in the same write as its header."""
 MIN_SPEED_SAMPLE = 16 << 20
-"""Bytes that the two machines may hold on the way: until then every connection looks quick."""
+"""Bytes to send before measuring the speed. Until then, socket buffers make any connection look fast."""
 
 
 class RecordStream:
-    """One connection. All that fails raises `MigrationError`."""
+    """A blocking connection that carries records. I/O errors raise `MigrationError`."""
 
     def __init__(self, connection: socket.socket, peer: Peer) -> None:
         self._socket = connection
         self.peer = peer
         self.bytes_sent = 0
-        """Bytes of data so far."""
         self.get_rate_limit: Callable[[], float] = lambda: inf
-        """Bits per second that may be sent."""
+        """Returns the send limit in bits per second."""
         self._send_seconds = 0.0
 
     @classmethod
     def connect(cls, address: str, context: MeshSSLContext) -> RecordStream:
         """Connect to the agent at ``host:port``."""
-        from computemesh.net.address import parse_address  # root's own program speaks with no other machine
+        from computemesh.net.address import parse_address  # Keeps this module out of the root service.
 
         try:
             sock = socket.create_connection(parse_address(address), HANDSHAKE_TIMEOUT)
         except OSError as error:
-            raise MigrationError(f"the agent at {address} does not answer: {error}") from None
+            raise MigrationError(f"cannot connect to the agent at {address}: {error}") from None
         return cls.handshake(sock, context, server=False)
 
     @classmethod
     def handshake(cls, sock: socket.socket, context: MeshSSLContext, server: bool) -> RecordStream:
-        """Agree on TLS over a connection that stands; its other end must have a certificate of the mesh."""
+        """Start TLS on a connected socket. The peer must have a certificate from the mesh's CA."""
         try:
             _enable_keepalive(sock)
             sock.settimeout(HANDSHAKE_TIMEOUT)
             connection = context.wrap_socket(sock, server_side=server)
         except OSError as error:
             sock.close()
-            raise MigrationError(f"no agent of this mesh answers there: {error}") from None
-        # The context has let nobody pass who has no certificate of the mesh.
+            raise MigrationError(f"the TLS handshake with the other agent failed: {error}") from None
+        # The context requires a certificate, so the peer is never None.
         peer = cast(Peer, parse_peer(connection.getpeercert(), connection.getpeercert(binary_form=True)))
         connection.settimeout(IDLE_TIMEOUT)
         return cls(connection, peer)
@@ -90,24 +89,24 @@ class RecordStream:
 
     @property
     def speed(self) -> float:
-        """Bytes per second that the other end has taken so far; infinity while that cannot be told."""
+        """The average send rate in bytes per second, or infinity while it is unknown."""
         return self.bytes_sent / self._send_seconds if self.bytes_sent > MIN_SPEED_SAMPLE else inf
 
     def read_header(self) -> tuple[bytes, bytes, int, int]:
-        """Wait for a record and return its kind, name, number and how much data follows: `read` it."""
+        """Return the kind, name, number and data size of the next record. The caller must read the data."""
         kind, length, number, size = RECORD_HEADER.unpack(self.read(RECORD_HEADER.size))
         return kind, bytes(self.read(length)), number, size
 
     def receive(self, buffer: memoryview) -> tuple[bytes, bytes, int, memoryview]:
-        """Wait for a record, and return its kind, name, number and data; these lie in `piece`, and must fit."""
+        """Return the kind, name, number and data of the next record. The data is a view of `buffer`."""
         kind, name, number, size = self.read_header()
         if size > len(buffer):
-            raise MigrationError(f"{self.peer.name} sends more in a piece than there can be")
+            raise MigrationError(f"{self.peer.name} sent a record of {size} bytes, but the limit is {len(buffer)}")
         self.read_into(buffer[:size])
         return kind, name, number, buffer[:size]
 
     def read(self, length: int) -> bytearray:
-        """Return so many bytes of data."""
+        """Read exactly `length` bytes."""
         data = bytearray(length)
         self.read_into(memoryview(data))
         return data
@@ -123,14 +122,14 @@ class RecordStream:
         except (OSError, ValueError) as error:
             raise self._connection_error(error) from None
         if view:
-            raise self._connection_error(EOFError("the other end has closed it"))
+            raise self._connection_error(EOFError("closed by the peer"))
 
-    def send_message(self, **message: Any) -> None:
-        """Send a word."""
+    def send_message(self, **message: object) -> None:
+        """Send a JSON message. An empty message is an acknowledgment."""
         self.send(MESSAGE, data=json.dumps(message).encode())
 
     def reject(self, reason: str) -> None:
-        """Say why not, and wait a moment for the other's end: closing on what it still sends cuts our word off."""
+        """Send an error and drain the input. Closing with unread data would reset the connection and lose the error."""
         self.send_message(error=reason)
         deadline = time.monotonic() + LINGER_TIMEOUT
         with contextlib.suppress(OSError, ValueError):
@@ -139,41 +138,40 @@ class RecordStream:
                 pass
 
     def receive_message(self) -> dict[str, Any]:
-        """Wait for a word; an ``error`` in it is raised."""
+        """Receive a JSON message, or raise `TransferRejectedError` if it is an error."""
         message = self.receive_unchecked()
         if message.get("error"):
             raise TransferRejectedError(f"{self.peer.name}: {message['error']}")
         return message
 
     def receive_unchecked(self, max_size: int = MAX_MESSAGE_SIZE) -> dict[str, Any]:
-        """Wait for a word of at most so many bytes, whatever it says."""
+        """Receive a JSON message of up to `max_size` bytes, even if it is an error."""
         kind, _, _, size = self.read_header()
         if kind != MESSAGE or size > max_size:
-            raise MigrationError(f"{self.peer.name} said something else than was expected")
+            raise MigrationError(f"expected a message from {self.peer.name}, but got {size} bytes of kind {kind!r}")
         return dict(json.loads(self.read(size)))
 
     def fileno(self) -> int:
-        """Return the descriptor to wait at. Records are read whole, so there is nothing more behind one."""
+        """Return the descriptor for polling. Records are read whole, so TLS buffers no data between them."""
         return self._socket.fileno()
 
     def shutdown(self) -> None:
-        """End a conversation that another thread is in, who closes it."""
+        """Abort the connection from another thread. The thread that uses it must still close it."""
         with contextlib.suppress(OSError):
-            # Not the channel's own: it would let that thread go on in plain text.
+            # SSLSocket.shutdown would drop TLS and let the other thread continue in plain text.
             socket.socket.shutdown(self._socket, socket.SHUT_RDWR)
 
     def close(self) -> None:
-        """End the conversation."""
+        """Close the connection."""
         self.shutdown()
         with contextlib.suppress(OSError):
             self._socket.close()
 
     def _connection_error(self, error: Exception) -> MigrationError:
-        return MigrationError(f"the connection with {self.peer.name} broke: {error}")
+        return MigrationError(f"lost the connection to {self.peer.name}: {error}")
 
 
 def _enable_keepalive(sock: socket.socket) -> None:
-    """Have the kernel end the connection soon when the other's machine or cable is gone."""
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for option, value in (
         (socket.TCP_KEEPIDLE, 1), (socket.TCP_KEEPINTVL, 1), (socket.TCP_KEEPCNT, KEEPALIVE_TIMEOUT - 1),
@@ -183,7 +181,7 @@ def _enable_keepalive(sock: socket.socket) -> None:
 
 
 def listen() -> socket.socket:
-    """Return a socket that other agents can connect to, on a port of the system's choice."""
+    """Listen on an ephemeral port on all interfaces."""
     if socket.has_dualstack_ipv6():
         return socket.create_server(("", 0), family=socket.AF_INET6, dualstack_ipv6=True)
     return socket.create_server(("", 0))
@@ -192,8 +190,3 @@ def listen() -> socket.socket:
 def get_port(server: socket.socket) -> int:
     """Return the port on which `server` listens."""
     return int(server.getsockname()[1])
-
-
-def join_host_port(host: str, port: int) -> str:
-    """Return ``host:port``, an IPv6 host in brackets."""
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

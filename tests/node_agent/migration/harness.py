@@ -1,4 +1,4 @@
-"""Two agents' carriers without their agents; each has a worker's end of movable capsules."""
+"""Real migration managers without agents. The tests act as the driver and the worker."""
 
 from __future__ import annotations
 
@@ -47,32 +47,26 @@ from tests.node_agent.migration.workloads import STOP_FILE
 
 MB = 1 << 20
 DISCONNECT = object()
-"""What a fault answers that takes the cable too."""
+"""Returned by a fault injector to drop the proxy's connections."""
 TRANSFER_IDS = (f"{number:016x}" for number in count(1))
 
 
 @dataclass
 class Node:
-    """One machine: its carrier, and what that says."""
+    """A migration manager and the messages that it has sent."""
 
     directory: Path
     authority: Authority
     name: str
     driver_messages: list[Message] = field(default_factory=list)
-    """To the driver."""
     worker_messages: list[Message] = field(default_factory=list)
-    """To the worker."""
     container: ContainerConfig | None = None
     driver_connected: bool = True
-    """There is a driver."""
     rate: float = inf
-    """Bits per second that its owner lets tasks send."""
+    """Bandwidth limit in bits per second."""
 
     async def open(self, *shared: Path, **overrides: Any) -> Node:
-        """Let it have a worker, and take capsules.
-
-        Tasks may write to what is `shared`; `other` than usual may be what of its house.
-        """
+        """Start the manager. Tasks may write to `shared`, and `overrides` are fields of `ContainerConfig`."""
         root, loop = self.directory / self.name, asyncio.get_running_loop()
         identity = self.authority.identity(root / "node", Role.NODE, self.name, "127.0.0.1:1")
         limits = SandboxLimits(disk=1 << 30, memory=4 << 30, open_files=4096, processes=2048)
@@ -82,7 +76,7 @@ class Node:
         sandbox.prepare()
         support = self_test.run(sandbox)
         self.container = replace(
-            configure_container(sandbox, root / "carrier", support.task_uid, os.environ, True, INIT_COMMAND),
+            configure_container(sandbox, root / "container", support.task_uid, os.environ, True, INIT_COMMAND),
             **overrides,
         )
         agent = AgentHooks(
@@ -117,7 +111,7 @@ class Node:
         self.launcher.handle_message(message)
 
     async def start_task(self, function: Any, *arguments: Any) -> MigratableProcess:
-        """Have a new capsule run a function that writes ``steps``, and wait until it does."""
+        """Run `function` in a new process and wait until it has written to the file ``steps``."""
         task: MigratableProcess = await in_thread(self.launcher.start)
         header = json.dumps({"path": sys.path, "reusable": False}).encode()
         task.send(FrameKind.RUN, [header, *pack((function, arguments))])
@@ -131,11 +125,11 @@ class Node:
         return Path(self.container.tasks_directory, name, "home")
 
     def get_pid(self, name: str) -> int:
-        """Return the first process of a capsule."""
+        """Return the PID of a container's init process."""
         return self.manager.registry.processes[name].pid
 
     async def expect_phase(self, phase: str) -> MigrationStatus:
-        """Wait until the driver is told how a move went."""
+        """Wait for a status after ``started`` and assert that it has `phase`."""
         await async_wait_for(
             lambda: self.driver_messages and self.driver_messages[-1].phase != "started", f"{phase} from {self.name}"
         )
@@ -145,18 +139,18 @@ class Node:
         return status
 
     def last_status_data(self) -> dict[str, Any]:
-        """Return what the driver was told last of a capsule that came."""
+        """Return the data of the latest migration status."""
         return next(message.data for message in reversed(self.driver_messages) if isinstance(message, MigrationStatus))
 
     async def wait_for_cleanup(self, name: str) -> None:
-        """Wait until nothing is left of a capsule."""
+        """Wait until a process is unregistered and its directory is deleted."""
         processes, directory = self.manager.registry.processes, self.home(name).parent
         await async_wait_for(
-            lambda: not directory.exists() and name not in processes, f"nothing left of {name} on {self.name}"
+            lambda: not directory.exists() and name not in processes, f"cleanup of {name} on {self.name}"
         )
 
     async def result(self, task: MigratableProcess) -> Any:
-        """Let a task end, and wait for what it returns."""
+        """Tell a task to finish and return its result."""
         (self.home(task.name) / STOP_FILE).touch()
         while (frame := await in_thread(task.read)).kind in (FrameKind.READY, FrameKind.EMIT):
             pass
@@ -168,10 +162,10 @@ class Node:
 
 @asynccontextmanager
 async def two_nodes(directory: Path) -> AsyncIterator[tuple[Node, Node]]:
-    """Open two nodes, ``here`` and ``there``; where processes cannot move the test is skipped."""
+    """Start two nodes, or skip the test if migration is unavailable."""
     authority = Authority()
     try:
-        nodes = await Node(directory, authority, "here").open(), await Node(directory, authority, "there").open()
+        nodes = await Node(directory, authority, "source").open(), await Node(directory, authority, "target").open()
     except MigrationError as error:
         pytest.skip(str(error))
     yield nodes
@@ -186,9 +180,9 @@ async def faulty_proxy(
     inject_fault: Callable[[], Any] = lambda: None,
     disconnect: asyncio.Event | None = None,
 ) -> AsyncIterator[str]:
-    """Lead the way to an agent through this process, and have something strike once so many bytes have passed.
+    """Yield the address of a TCP proxy that calls `inject_fault` once it has forwarded `after` bytes to `address`.
 
-    `cut` takes the cable at once.
+    Setting `disconnect` drops its connections.
     """
     host, _, port = address.rpartition(":")
     forwarded, injected = 0, False
@@ -230,7 +224,7 @@ async def faulty_proxy(
 
 
 def start_migration(source: Node, target: Node, name: str, proxy: str = "", post_copy: bool = False) -> None:
-    """Order a move, as the driver does, `by` a cable or straight; the memory may come behind it if it `follows`."""
+    """Send the driver's commands for a migration, optionally through a proxy."""
     source.driver_messages.clear()
     target.driver_messages.clear()
     target.manager.handle_message(PrepareMigration(transfer_id=name, name=name, source=source.name))
@@ -240,7 +234,7 @@ def start_migration(source: Node, target: Node, name: str, proxy: str = "", post
 
 
 async def adopt(source: Node, target: Node, name: str) -> MigratableProcess:
-    """Have a task go on at its target, as the scheduler and the worker there do: its memory may still follow it."""
+    """Resume a task on the target, wait for its pages and discard the source's copy."""
     task: MigratableProcess = await in_thread(target.launcher.adopt, name)
     await async_wait_for(lambda: not target.last_status_data().get("post_copy"), f"all memory of {name}")
     source.manager.handle_message(MigrationResolved(transfer_id=name, resume=False))
@@ -248,7 +242,7 @@ async def adopt(source: Node, target: Node, name: str) -> MigratableProcess:
 
 
 async def in_thread(function: Any, *arguments: Any) -> Any:
-    """Wait for something that blocks; not for ever."""
+    """Run a blocking function with a timeout."""
     async with asyncio.timeout(60):
         return await asyncio.to_thread(function, *arguments)
 
@@ -261,15 +255,12 @@ def helper_process(node: Node) -> psutil.Process:
 
 
 def kill_helper(node: Node) -> Callable[[], object]:
-    """Return what ends a node's capsules, as though its machine were lost."""
+    """Return a fault injector that simulates the loss of a node."""
     return lambda: helper_process(node).kill()
 
 
-# ---------------------------------------------------------------- what runs there
-
-
 def count_steps(megabytes: int = 1) -> dict[str, Any]:
-    """Use memory, a file that grows and one that is deleted, until it is enough; say how long it once stood still."""
+    """Update memory and files until stopped. Return which of them are intact, and the longest pause in seconds."""
     import numpy as np
 
     numbers = np.random.default_rng(1).random(megabytes * MB // 8)
@@ -299,11 +290,8 @@ def assert_intact(result: dict[str, Any]) -> None:
     assert gap < 30
 
 
-# ---------------------------------------------------------------- images
-
-
 def get_statuses(node: Node, transfer_id: str) -> list[MigrationStatus]:
-    """Return what a node has told the driver of an image."""
+    """Return the statuses that a node has sent for a transfer."""
     return [
         message
         for message in node.driver_messages
@@ -312,7 +300,7 @@ def get_statuses(node: Node, transfer_id: str) -> list[MigrationStatus]:
 
 
 async def wait_for_status(node: Node, transfer_id: str, *phases: str) -> MigrationStatus:
-    """Wait until a node has said one of these words of an image."""
+    """Wait for a status with one of `phases`."""
 
     def matching() -> list[MigrationStatus]:
         return [message for message in get_statuses(node, transfer_id) if message.phase in phases]
@@ -321,7 +309,7 @@ async def wait_for_status(node: Node, transfer_id: str, *phases: str) -> Migrati
 
 
 async def take_snapshot(source: Node, target: Node, name: str) -> tuple[str, dict[str, Any]]:
-    """Have an image taken, and a copy kept; return its name and the figures."""
+    """Take and replicate a snapshot. Return its ID and statistics."""
     transfer_id = next(TRANSFER_IDS)
     target.manager.handle_message(
         PrepareMigration(transfer_id=transfer_id, name=name, source=source.name, snapshot_only=True)
@@ -334,21 +322,19 @@ async def take_snapshot(source: Node, target: Node, name: str) -> tuple[str, dic
 
 
 async def interrupt_snapshot(node: Node, name: str) -> tuple[str, str]:
-    """Have images taken until the owner comes back in the middle of one; return what became of it and of the task."""
+    """Suspend the node during a snapshot. Return the snapshot's final phase and the process state."""
     for _ in range(10):
         transfer_id = next(TRANSFER_IDS)
         node.manager.handle_message(TakeSnapshot(transfer_id=transfer_id, name=name, destination=""))
-        # A busy machine may have been too slow to see it stand still.
+        # On a busy machine, the snapshot may finish before the suspension is observed.
         statuses = partial(get_statuses, node, transfer_id)
         await async_wait_for(
             lambda statuses=statuses: get_process_state(node.get_pid(name)) in "Tt" or statuses(),
-            "a task that is saved",
+            "the dump",
         )
         node.manager.suspend()
-        status, state = (
-            await wait_for_status(node, transfer_id, "saved", "failed"),
-            get_process_state(node.get_pid(name)),
-        )
+        status = await wait_for_status(node, transfer_id, "saved", "failed")
+        state = get_process_state(node.get_pid(name))
         node.manager.resume()
         if status.phase == "failed":
             break
@@ -356,7 +342,7 @@ async def interrupt_snapshot(node: Node, name: str) -> tuple[str, str]:
 
 
 async def restore_snapshot(node: Node, name: str, snapshot_ids: tuple[str, ...]) -> MigrationStatus:
-    """Have a task go on from its images on the node that has them; return how that went."""
+    """Restore a task on the node that stores its snapshots, and return the final status."""
     transfer_id = next(TRANSFER_IDS)
     node.manager.handle_message(PrepareMigration(transfer_id=transfer_id, name=name, source=node.name))
     node.manager.handle_message(
@@ -366,11 +352,11 @@ async def restore_snapshot(node: Node, name: str, snapshot_ids: tuple[str, ...])
 
 
 def list_stores(node: Node, name: str) -> list[SnapshotStore]:
-    """Return where images of a capsule lie on a node."""
-    return [SnapshotStore(path) for path in (node.directory / node.name / "node" / "images" / name).iterdir()]
+    """Return a node's snapshot stores for a process."""
+    return [SnapshotStore(path) for path in (node.directory / node.name / "node" / "snapshots" / name).iterdir()]
 
 
 def get_store(node: Node, name: str) -> SnapshotStore:
-    """Return the only one."""
+    """Return a node's only snapshot store for a process."""
     (store,) = list_stores(node, name)
     return store

@@ -1,4 +1,4 @@
-"""What keeps a task from moving, and what of another machine's is not let in; without any process."""
+"""Tests of compatibility checks, sandbox verification and the archive format. They need no CRIU."""
 
 from __future__ import annotations
 
@@ -41,10 +41,18 @@ from tests.node_agent.fake_driver import Authority
 
 MB = 1 << 20
 AVAILABLE = Manifest(
-    uid=0, architecture="x86_64", page_size=4096, cpu=CpuProfile("Intel avx", ("avx", "fma")), kernel=(6, 1), criu=(4, 2, 1),
-    mounts={"/usr": False}, packages={"numpy": "2.1"},
-    files={"/usr/lib/libm.so.6": "aa"}, memory=4000 * MB, disk=1000 * MB,
-)  # fmt: skip
+    uid=0,
+    architecture="x86_64",
+    page_size=4096,
+    cpu=CpuProfile("Intel avx", ("avx", "fma")),
+    kernel=(6, 1),
+    criu=(4, 2, 1),
+    mounts={"/usr": False},
+    packages={"numpy": "2.1"},
+    files={"/usr/lib/libm.so.6": "aa"},
+    memory=4000 * MB,
+    disk=1000 * MB,
+)
 REQUIRED = replace(AVAILABLE, memory=100 * MB, disk=MB)
 
 
@@ -52,22 +60,22 @@ REQUIRED = replace(AVAILABLE, memory=100 * MB, disk=MB)
     ("changed", "reason"),
     [
         ({}, ""),
-        ({"machine": "aarch64"}, "CPU of kind x86_64"),
+        ({"architecture": "aarch64"}, "architecture is x86_64"),
         ({"cpu": CpuProfile("Intel avx", ("avx",))}, "CPU lacks fma, which"),
         ({"cpu": CpuProfile("Intel avx", ("avx", "fma", "gfni"))}, ""),
-        ({"cpu": CpuProfile("Intel avx avx512f", ("avx", "avx512f", "fma"))}, "registers in another way"),
+        ({"cpu": CpuProfile("Intel avx avx512f", ("avx", "avx512f", "fma"))}, "register layout"),
         ({"kernel": (5, 15)}, r"kernel is older \(5.15\)"),
         ({"kernel": (6, 11)}, ""),
-        ({"user": 65519}, "run as user 0 and here as 65519"),
-        ({"criu": (4, 2, 0)}, r"older here \(4.2.0\)"),
-        ({"seen": {"/usr": True}}, "see /usr"),
-        ({"packages": {"numpy": "2.2"}}, "numpy is 2.2 here, and 2.1 there"),
-        ({"packages": {}}, "numpy is missing here"),
-        ({"files": {"/usr/lib/libm.so.6": "bb"}}, "libm.so.6 is another here"),
-        ({"files": {}}, "libm.so.6 is missing here"),
+        ({"uid": 65519}, "user ID of tasks is 0 on the source, but 65519"),
+        ({"criu": (4, 2, 0)}, r"CRIU is older \(4.2.0\)"),
+        ({"mounts": {"/usr": True}}, "not mount /usr read-only"),
+        ({"packages": {"numpy": "2.2"}}, "numpy is 2.1 on the source, but 2.2 on the target"),
+        ({"packages": {}}, "numpy is 2.1 on the source, but missing on the target"),
+        ({"files": {"/usr/lib/libm.so.6": "bb"}}, "libm.so.6 is different on the target"),
+        ({"files": {}}, "libm.so.6 is missing on the target"),
         ({"memory": 300 * MB}, "needs 328 MB"),
         ({"disk": 0}, "files take 1 MB"),
-        ({"refused": "cc"}, "other system calls"),
+        ({"seccomp_hash": "cc"}, "different seccomp filter"),
     ],
 )
 def test_incompatibility_reason(changed: dict[str, object], reason: str) -> None:
@@ -110,7 +118,7 @@ def test_open_file_blockers() -> None:
         return find_blocker(files, CudaSupport())
 
     assert blocker(result["11"], OpenFile("/task/home/log"), OpenFile("/dev/null")) == ""
-    assert blocker(result["12"]) == "it has an open connection to 10.0.5.2:443"
+    assert blocker(result["12"]) == "the task has an open connection to 10.0.5.2:443"
     assert "io_uring" in blocker(OpenFile("anon_inode:[io_uring]"))
     assert "UDP" in blocker(OpenFile("socket:[7]", "udp", "07", "10.0.0.1:53"))
     assert "deleted file of 2048 MB" in blocker(OpenFile("/task/tmp/x (deleted)", size=2 << 30))
@@ -138,18 +146,18 @@ def test_gpu_compatibility(tmp_path: Path) -> None:
     (tmp_path / "usr/lib/criu/cuda_plugin.so").touch()
     assert replace(cuda.detect(str(tmp_path / "criu"), tmp_path), has_tool=True) == H200
     assert cuda.parse_driver_version(OPEN_VERSION) == "580.95.05"
-    assert H200.summary == "So can those that use 1 × NVIDIA H200 with driver 570.86.10."
+    assert H200.summary == "GPU tasks can migrate using 1 × NVIDIA H200 with driver 570.86.10."
     device = OpenFile("/dev/nvidia0")
     assert find_blocker([device], H200) == ""
     for support, reason in (
-        (replace(H200, driver="550.54.14"), "from version 570 on, and this is 550.54.14"),
+        (replace(H200, driver="550.54.14"), "570 or later is required (found 550.54.14)"),
         (replace(H200, has_tool=False), "cuda-checkpoint is not installed"),
-        (replace(H200, has_plugin=False), "CRIU's plugin for GPUs"),
-        (CudaSupport(), "none of NVIDIA's"),
+        (replace(H200, has_plugin=False), "CRIU's CUDA plugin"),
+        (CudaSupport(), "only NVIDIA GPUs"),
     ):
         assert reason in find_blocker([device], support)
         assert str(support) == ""
-    assert "none of NVIDIA's" in find_blocker([OpenFile("/dev/kfd")], H200)
+    assert "only NVIDIA GPUs" in find_blocker([OpenFile("/dev/kfd")], H200)
     required = replace(REQUIRED, gpus=str(H200))
     assert find_incompatibility(required, replace(AVAILABLE, gpus=str(H200))) == ""
     two = str(replace(H200, models=2 * H200.models))
@@ -177,7 +185,7 @@ def test_self_test_result_is_cached(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     monkeypatch.setenv("COMPUTEMESH_MIGRATION_SERVICE", str(tmp_path))
     (tmp_path / "socket").touch()
     sandbox = Sandbox(Layer.SECCOMP, tmp_path, SandboxLimits(1, 1, 1, 1))
-    for refresh, reason in ((False, "no sockets$"), (False, r"no sockets \(found earlier"), (True, "")):
+    for refresh, reason in ((False, "no sockets$"), (False, r"no sockets \(cached result"), (True, "")):
         if reason:
             with pytest.raises(MigrationError, match=reason):
                 self_test.run(sandbox, refresh)
@@ -189,12 +197,12 @@ def test_restore_gpu_state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> N
     program = tmp_path / "cuda-checkpoint"
     program.write_text(
         '#!/bin/sh\ncase "$*" in "--get-state --pid 7") echo checkpointed;; "--get-state --pid 8") exit 1;; esac\n'
-        f'echo "$*" >> {tmp_path}/asked\n'
+        f'echo "$*" >> {tmp_path}/calls\n'
     )
     program.chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
     cuda.restore_state([7, 8])
-    calls = (tmp_path / "asked").read_text().splitlines()
+    calls = (tmp_path / "calls").read_text().splitlines()
     assert calls == ["--get-state --pid 7", "--action restore --pid 7", "--action unlock --pid 7"]
 
 
@@ -217,7 +225,7 @@ NoNewPrivs:\t1
         ("CapBnd:\t0000000000000000", "CapBnd:\t0000000000200000", "capabilities"),
         ("Uid:\t0\t0", "Uid:\t0\t1000", "the user 0"),
         ("Groups:\t", "Groups:\t27", "the supplementary groups 27"),
-        ("NoNewPrivs:\t1", "NoNewPrivs:\t0", "a way to new rights"),
+        ("NoNewPrivs:\t1", "NoNewPrivs:\t0", "no_new_privs disabled"),
     ],
 )
 def test_privilege_violations(old: str, new: str, violation: str) -> None:
@@ -249,7 +257,7 @@ def test_mount_violations() -> None:
 
 @contextmanager
 def connected_streams(directory: Path) -> Iterator[tuple[RecordStream, RecordStream]]:
-    """Connect two agents."""
+    """Yield both ends of a TLS connection between two nodes."""
     authority, server = Authority(), listen()
     one, two = (authority.identity(directory / name, Role.NODE, name, "127.0.0.1:1") for name in ("one", "two"))
     accepted: list[RecordStream] = []
@@ -281,7 +289,7 @@ def connected_streams(directory: Path) -> Iterator[tuple[RecordStream, RecordStr
     ],
 )
 def test_archive_rejects_invalid_records(tmp_path: Path, kind: bytes, name: bytes, data: bytes) -> None:
-    directory, images = tmp_path / "folder", tmp_path / "images"
+    directory, images = tmp_path / "directory", tmp_path / "images"
     directory.mkdir()
     images.mkdir()
     with connected_streams(tmp_path) as (sender, receiver):
@@ -292,11 +300,11 @@ def test_archive_rejects_invalid_records(tmp_path: Path, kind: bytes, name: byte
             archive.receive(receiver, descriptor, directory, MB)
         os.close(descriptor)
         thread.join()
-    assert sorted(path.name for path in tmp_path.iterdir()) == ["folder", "images", "one", "two"]
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["directory", "images", "one", "two"]
 
 
 def test_archive_rejects_nested_symlinks(tmp_path: Path) -> None:
-    directory, images, outside = (tmp_path / name for name in ("folder", "images", "outside"))
+    directory, images, outside = (tmp_path / name for name in ("directory", "images", "outside"))
     for path in (directory, images, outside):
         path.mkdir()
     records = (
@@ -317,7 +325,7 @@ def test_archive_rejects_nested_symlinks(tmp_path: Path) -> None:
 
 
 def test_slow_connection_compresses(tmp_path: Path) -> None:
-    source, target, directory = (tmp_path / name for name in ("source", "target", "folder"))
+    source, target, directory = (tmp_path / name for name in ("source", "target", "directory"))
     for path in (source, target, directory):
         path.mkdir()
     create_channel_files(directory)
@@ -330,9 +338,9 @@ def test_slow_connection_compresses(tmp_path: Path) -> None:
         sender.get_rate_limit = lambda: 8 * 40e6
 
         def send() -> None:
-            one = os.open(source, os.O_RDONLY)
-            archive.send_images(sender, one, written)
-            os.close(one)
+            images_fd = os.open(source, os.O_RDONLY)
+            archive.send_images(sender, images_fd, written)
+            os.close(images_fd)
             archive.send_directory(sender, directory)
 
         thread = threading.Thread(target=send)
@@ -343,7 +351,7 @@ def test_slow_connection_compresses(tmp_path: Path) -> None:
         os.close(descriptor)
         thread.join()
     assert (target / "pages-1.img").read_bytes() == pages
-    assert sender.bytes_sent < 40 * MB, "the first are sent as they are, until the way is known to be slow"
+    assert sender.bytes_sent < 40 * MB, "compression starts once the speed is known"
 
 
 def test_directory_round_trip(tmp_path: Path) -> None:
@@ -352,9 +360,9 @@ def test_directory_round_trip(tmp_path: Path) -> None:
         directory.mkdir()
     create_channel_files(source)
     home = source / "home"
-    (home / "kept").write_bytes(b"x" * 10)
-    (home / "kept").chmod(0o640)
-    os.utime(home / "kept", ns=(0, 1_000_000_007))
+    (home / "file").write_bytes(b"x" * 10)
+    (home / "file").chmod(0o640)
+    os.utime(home / "file", ns=(0, 1_000_000_007))
     (home / "link").symlink_to("/etc/passwd")
     with (home / "sparse").open("wb") as sparse:
         sparse.truncate(1 << 30)
@@ -368,14 +376,11 @@ def test_directory_round_trip(tmp_path: Path) -> None:
         archive.receive(receiver, descriptor, target, MB)
         os.close(descriptor)
         thread.join()
-    for one in sorted(source.rglob("*")):
-        other = target / one.relative_to(source)
-        assert (one.lstat().st_mode, one.lstat().st_size) == (
-            other.lstat().st_mode,
-            other.lstat().st_size,
-        ) or one.is_dir()
+    for path in sorted(source.rglob("*")):
+        original, copy = path.lstat(), (target / path.relative_to(source)).lstat()
+        assert (original.st_mode, original.st_size) == (copy.st_mode, copy.st_size) or path.is_dir()
     assert (target / "home" / "link").readlink() == Path("/etc/passwd")
-    assert (target / "home" / "kept").stat().st_mtime_ns == 1_000_000_007
+    assert (target / "home" / "file").stat().st_mtime_ns == 1_000_000_007
     moved = target / "home" / "sparse"
     assert moved.stat().st_blocks * 512 < MB
     with moved.open("rb") as sparse:

@@ -1,4 +1,4 @@
-"""A process gets the large pages again that it had asked for, and nothing besides."""
+"""Tests of restoring huge pages after a migration."""
 
 from __future__ import annotations
 
@@ -12,22 +12,22 @@ import pytest
 from computemesh.node_agent.migration.postcopy import hugepages
 from computemesh.node_agent.platforms.linux.namespaces import collapse_huge_pages
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux joins pages")
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="requires Linux")
 
 MB = 1 << 20
 SCRIPT = f"""
 import mmap, sys
 memory = mmap.mmap(-1, {32 * MB}, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
 memory.madvise(mmap.MADV_NOHUGEPAGE)
-for place in range(0, {16 * MB}, 4096):
-    memory[place] = 1
-for place in range({16 * MB}, {32 * MB}, 8192):
-    memory[place] = 1
+for offset in range(0, {16 * MB}, 4096):
+    memory[offset] = 1
+for offset in range({16 * MB}, {32 * MB}, 8192):
+    memory[offset] = 1
 if sys.argv[1] == "advised":
     memory.madvise(mmap.MADV_HUGEPAGE)
 print("ready", flush=True)
 sys.stdin.read()
-print(sum(memory[place] for place in range(0, {32 * MB}, 4096)))
+print(sum(memory[offset] for offset in range(0, {32 * MB}, 4096)))
 """
 AREA = """{} rw-p 00000000 00:00 0 {}
 Size: 1 kB
@@ -67,10 +67,10 @@ def test_collapses_only_resident_ranges(advised: bool) -> None:
         process.stdout.readline()
         require_collapse_support(process.pid)
         before = get_huge_bytes(process.pid), get_rss(process.pid)
-        for _ in range(3):  # a busy kernel refuses some at first
+        for _ in range(3):  # A busy kernel skips some pages at first.
             hugepages.restore(process.pid)
         collapsed = get_huge_bytes(process.pid) - before[0]
-        # It may refuse a few for good, and the area need not begin where a large page does.
+        # Some pages may never collapse, and the mapping may be unaligned.
         assert (8 * MB < collapsed <= 16 * MB) if advised else collapsed == 0
         assert get_rss(process.pid) - before[1] < MB
         assert process.communicate("")[0].split() == [str(4096 + 2048)]
@@ -83,7 +83,7 @@ def test_exited_process_is_ignored() -> None:
 
 
 def require_collapse_support(process: int) -> None:
-    """Skip a test where this user cannot join another process's pages, or no kernel of this age; fail in CI."""
+    """Skip the test if the kernel or the user cannot collapse another process's pages."""
     pidfd = os.pidfd_open(process)
     try:
         hugepages.HUGE_PAGE_SIZE_FILE.read_text()
@@ -95,12 +95,10 @@ def require_collapse_support(process: int) -> None:
 
 
 def get_huge_bytes(process: int) -> int:
-    """Return how many bytes of a process are in large pages."""
     return _read_smaps_field(process, "AnonHugePages")
 
 
 def get_rss(process: int) -> int:
-    """Return how many bytes a process has."""
     return _read_smaps_field(process, "Rss")
 
 

@@ -1,4 +1,4 @@
-"""A running task moves to another machine and does not notice; whatever goes wrong on the way, it goes on."""
+"""Tests of migration without post-copy, including failures at each step."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ async def nodes(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Pair]
 
 @contextmanager
 def small_disk(directory: Path) -> Iterator[None]:
-    """Have a folder lie on a small disk, which can be filled."""
+    """Mount a 64 MB file system that a test can fill."""
     mount("tmpfs", str(directory), "tmpfs", options="mode=711,size=64m")
     try:
         yield
@@ -71,7 +71,6 @@ def small_disk(directory: Path) -> Iterator[None]:
 
 
 def get_tasks_directory(node: Node) -> Path:
-    """Return where a node's tasks have their files."""
     assert node.container is not None
     return Path(node.container.tasks_directory)
 
@@ -97,10 +96,10 @@ async def test_migration_preserves_state(nodes: Pair) -> None:
 
 
 def emit_numbers() -> int:
-    """Say numbers until it is enough, and return how many."""
+    """Emit consecutive numbers until stopped, and return the count."""
     from computemesh.runtime import output
 
-    Path("steps").write_text("begun")
+    Path("steps").write_text("started")
     for number in count():
         output.emit("topic", {"text": f"number {number}."})
         time.sleep(0.005)
@@ -124,25 +123,24 @@ async def test_migration_preserves_output(nodes: Pair) -> None:
         frames[adopted.position[1]] = frame
     output = b"".join(bytes(item.parts[0]) for item in frames.values())
     numbers = [int(item) for item in re.findall(rb"number (\d+)\.", output)]
-    assert numbers == list(range(unpack(frame.parts[1:]))), "by its place each is known, should it come twice"
+    assert numbers == list(range(unpack(frame.parts[1:]))), "duplicate frames have the same offset"
 
 
 def count_while_listening() -> dict[str, Any]:
-    """Listen on a port of the machine's, which only one can do."""
     with socket.create_server(("127.0.0.1", 0)):
         return count_steps()
 
 
 FAULTS = {
     "restore fails": "bind",
-    "cable cut": "broke",
+    "disconnect": "lost the connection",
     "disk full": "No space left",
     "target killed": "has exited",
     Operation.CHECK: "has exited",
     Operation.RESTORE: "has exited",
-    "owner there": "its owner is there",
+    "node in use": "in use by its owner",
 }
-"""What the source hears of each; with a verb the target is killed as it obeys that."""
+"""The expected error for each fault. An operation means that the target's helper is killed during it."""
 
 
 def fill(disk: Path) -> None:
@@ -168,16 +166,16 @@ def kill_at(node: Node, operation: str, patch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize("fault", FAULTS)
 async def test_failure_resumes_on_source(nodes: Pair, fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
     (source, target), disk = nodes, get_tasks_directory(nodes[1])
-    # The port is taken by the one that waits here: CRIU cannot make the other, after all of it has come.
+    # The source's copy still holds the port, so the restore fails after a complete transfer.
     task = await source.start_task(*((count_while_listening,) if fault == "restore fails" else (count_steps, 40)))
     injectors = {
-        "cable cut": lambda: DISCONNECT,
+        "disconnect": lambda: DISCONNECT,
         "disk full": partial(fill, disk),
         "target killed": kill_helper(target),
     }
     kill_at(target, fault, monkeypatch)
     async with faulty_proxy(target.manager.address, 20 * MB, injectors.get(fault, lambda: None)) as proxy:
-        target.manager.registry.suspended = fault == "owner there"
+        target.manager.registry.suspended = fault == "node in use"
         start_migration(source, target, task.name, proxy)
         status = await source.expect_phase("failed")
     target.manager.registry.suspended = False
@@ -197,7 +195,7 @@ async def test_driver_loss_resumes_on_source(nodes: Pair) -> None:
 
     async with faulty_proxy(target.manager.address, 20 * MB, driver_dies) as proxy:
         start_migration(source, target, task.name, proxy)
-        await async_wait_for(lambda: not source.driver_connected, "a driver that dies")
+        await async_wait_for(lambda: not source.driver_connected, "the driver to disconnect")
         await target.wait_for_cleanup(task.name)
     assert_intact(await source.result(task))
     source.driver_connected = target.driver_connected = True
@@ -205,14 +203,14 @@ async def test_driver_loss_resumes_on_source(nodes: Pair) -> None:
     assert "no connection to the driver" in (await source.expect_phase("failed")).text
 
 
-@pytest.mark.parametrize("moment", [Operation.SEND, "on the way"])
+@pytest.mark.parametrize("moment", [Operation.SEND, "mid-transfer"])
 async def test_source_dies_before_handoff(nodes: Pair, moment: str, monkeypatch: pytest.MonkeyPatch) -> None:
     source, target = nodes
     task = await source.start_task(count_steps, 40)
     kill_at(source, moment, monkeypatch)
     async with faulty_proxy(target.manager.address, 20 * MB, kill_helper(source)) as proxy:
         start_migration(source, target, task.name, proxy)
-        with pytest.raises(EOFError):  # by which its worker knows: the task begins anew
+        with pytest.raises(EOFError):  # A worker would restart the task.
             await in_thread(lambda: [task.read() for _ in iter(int, 1)])
     await target.wait_for_cleanup(task.name)
     assert not [status for status in target.driver_messages if status.phase == "arrived"]
@@ -238,7 +236,7 @@ async def test_only_scheduler_resumes_after_handoff(nodes: Pair) -> None:
         node.manager.suspend()
         node.manager.resume()
     assert [get_process_state(copy) for copy in copies] == ["T", "T"]
-    # The target is lost before it says that the task runs.
+    # The scheduler gives up on the target before the task is adopted.
     target.manager.handle_message(MigrationResolved(transfer_id=task.name, resume=False))
     source.manager.handle_message(MigrationResolved(transfer_id=task.name, resume=True))
     assert_intact(await source.result(task))
@@ -249,7 +247,7 @@ async def test_suspended_task_migrates(nodes: Pair) -> None:
     source, target = nodes
     task = await source.start_task(count_steps)
     source.manager.suspend()
-    await async_wait_for(lambda: get_process_state(source.get_pid(task.name)) == "T", "a frozen capsule")
+    await async_wait_for(lambda: get_process_state(source.get_pid(task.name)) == "T", "the suspension")
     start_migration(source, target, task.name)
     await target.expect_phase("arrived")
     assert_intact(await target.result(await adopt(source, target, task.name)))
@@ -273,19 +271,19 @@ async def test_blocker_is_reported(nodes: Pair) -> None:
 async def test_unannounced_process_is_rejected(nodes: Pair) -> None:
     source, target = nodes
     task = await source.start_task(count_steps)
-    target.manager.handle_message(PrepareMigration(transfer_id=task.name, name=task.name, source="somebody"))
+    target.manager.handle_message(PrepareMigration(transfer_id=task.name, name=task.name, source="other-node"))
     source.driver_messages.clear()
     source.manager.handle_message(
         StartMigration(transfer_id=task.name, name=task.name, destination=target.manager.address)
     )
-    assert f"has announced {task.name} from somebody" in (await source.expect_phase("failed")).text
+    assert f"has announced {task.name} from other-node" in (await source.expect_phase("failed")).text
     assert_intact(await source.result(task))
 
 
 def attack_twice(home: str, owner_directory: str) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Try everything, before and after the move."""
+    """Try to escape from the sandbox before and after the migration."""
     before = hostile.run_attacks(home, owner_directory, "a-secret", "\0unused", "/unused")
-    Path("steps").write_text("begun")
+    Path("steps").write_text("started")
     while not Path(STOP_FILE).exists():
         time.sleep(0.01)
     return before, hostile.run_attacks(home, owner_directory, "a-secret", "\0unused", "/unused") | {
@@ -294,13 +292,13 @@ def attack_twice(home: str, owner_directory: str) -> tuple[dict[str, Any], dict[
 
 
 def write_sysctl() -> str:
-    """Write where root needs no capability for it."""
+    """Write a kernel setting that user ID 0 could change without capabilities."""
     return hostile.try_attack(lambda: Path("/proc/sys/kernel/core_pattern").write_text("|/task/home/mine"))
 
 
 async def test_sandbox_survives_migration(nodes: Pair) -> None:
     source, target = nodes
-    task = await source.start_task(attack_twice, str(source.directory / "here"), str(source.directory))
+    task = await source.start_task(attack_twice, str(source.directory / "source"), str(source.directory))
     start_migration(source, target, task.name)
     await target.expect_phase("arrived")
     for outcomes in await target.result(await adopt(source, target, task.name)):
@@ -309,17 +307,17 @@ async def test_sandbox_survives_migration(nodes: Pair) -> None:
             ("CapPrm", "CapEff", "CapBnd"), "0" * 16
         )
         assert (outcomes.pop("calls"), outcomes.pop("raw sockets"), outcomes.pop("own environment")) == ([], [], False)
-        # Its own first process is all that it sees beside itself.
+        # The only other visible process is the container's init.
         assert outcomes.pop("memory of others").startswith((hostile.DENIED, "opened that of 1: "))
         assert {name: value for name, value in outcomes.items() if value != hostile.DENIED} == {}
 
 
 async def test_full_image_storage_keeps_task(nodes: Pair, tmp_path: Path) -> None:
     _, target = nodes
-    small_node = await Node(tmp_path, target.authority, "narrow").open(snapshot_ids=30 * MB)
+    small_node = await Node(tmp_path, target.authority, "small").open(max_image_size=30 * MB)
     try:
         task = await small_node.start_task(count_steps, 40)
-        # Images that were sent take no room any more, so only a slow way makes them many.
+        # Images are freed as they are sent, so they accumulate only on a slow connection.
         small_node.rate = 100 * MB
         start_migration(small_node, target, task.name)
         assert "No space left" in (await small_node.expect_phase("failed")).text
@@ -335,26 +333,26 @@ async def test_killed_criu_does_not_blame_task(nodes: Pair) -> None:
         task = await source.start_task(count_steps, 40)
         pid = source.get_pid(task.name)
         start_migration(source, target, task.name)
-        criu = await async_wait_for(lambda pid=pid: get_tracer(pid), "CRIU at work")
+        criu = await async_wait_for(lambda pid=pid: get_tracer(pid), "CRIU to attach")
         await asyncio.sleep(delay)
         with suppress(ProcessLookupError):
             os.kill(criu, signal.SIGKILL)
         phases = await async_wait_for(
             lambda: {item.phase for item in (*source.driver_messages, *target.driver_messages)} - {"started", "sent"},
-            "an end",
+            "the outcome",
         )
         if phases == {"failed"}:
             try:
                 assert_intact(await source.result(task))
-            except (EOFError, FileNotFoundError):  # it has ended, and its folder may be gone already
+            except (EOFError, FileNotFoundError):  # The task crashed, and its directory may be deleted.
                 await source.wait_for_cleanup(task.name)
-                assert "damaged" in task.error, "CRIU was in the middle of changing it"
-        else:  # it was quicker
+                assert "damaged" in task.error, "CRIU's injected code was still in the process"
+        else:  # The dump finished before the kill.
             assert_intact(await target.result(await adopt(source, target, task.name)))
 
 
 async def test_venv_is_relocated(nodes: Pair, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert mounts.to_container_path(sys.executable) == sys.executable, "not within a source tree, which is shown too"
+    assert mounts.to_container_path(sys.executable) == sys.executable, "a venv in a source tree is not relocated"
     monkeypatch.setattr(mounts, "can_relocate_venv", lambda: True)
     assert mounts.to_container_path(f"{sys.prefix}/bin/python") == f"{mounts.VENV_MOUNT}/bin/python"
     container = nodes[0].container

@@ -1,4 +1,4 @@
-"""What a process still lacks of its memory is known to the byte, whatever it does meanwhile."""
+"""Tests of the page fault handler's bookkeeping. They need no CRIU."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ from computemesh.node_agent.migration.postcopy.session import explain_failure
 
 ADDRESSES = st.integers(0, 40)
 OPERATIONS = st.lists(
-    st.tuples(st.sampled_from(["take", "move"]), ADDRESSES, st.integers(0, 20), st.integers(50, 90)), max_size=6
+    st.tuples(st.sampled_from(["remove", "remap"]), ADDRESSES, st.integers(0, 20), st.integers(50, 90)), max_size=6
 )
 
 
 def by_address(ranges: RangeSet) -> dict[int, int]:
-    """Return where each address was before."""
+    """Map each address to its origin."""
     return {span.start + number: span.origin + number for span in ranges for number in range(span.end - span.start)}
 
 
@@ -45,9 +45,9 @@ def test_range_set_matches_model(lengths: list[int], operations: list[tuple[str,
     model = by_address(ranges)
     for operation, base, length, destination in operations:
         affected = {address: model.pop(address) for address in range(base, base + length) if address in model}
-        if operation == "take":
+        if operation == "remove":
             assert by_address(RangeSet(ranges.remove(base, base + length))) == affected
-        elif any(address - base + destination in model for address in affected):  # nothing is moved onto something
+        elif any(address - base + destination in model for address in affected):  # Skip overlapping remaps.
             model |= affected
         else:
             ranges.remap(base, destination, length)
@@ -63,10 +63,13 @@ def test_range_set_matches_model(lengths: list[int], operations: list[tuple[str,
 @pytest.mark.parametrize(
     ("size", "seconds", "expected"),
     [
-        (MIN_CHUNK_SIZE, TARGET_LATENCY / 3, 2 * MIN_CHUNK_SIZE), (MIN_CHUNK_SIZE, 9.0, MIN_CHUNK_SIZE), (MAX_CHUNK_SIZE, TARGET_LATENCY / 3, MAX_CHUNK_SIZE), (MAX_CHUNK_SIZE, 2 * TARGET_LATENCY, MAX_CHUNK_SIZE // 2),
+        (MIN_CHUNK_SIZE, TARGET_LATENCY / 3, 2 * MIN_CHUNK_SIZE),
+        (MIN_CHUNK_SIZE, 9.0, MIN_CHUNK_SIZE),
+        (MAX_CHUNK_SIZE, TARGET_LATENCY / 3, MAX_CHUNK_SIZE),
+        (MAX_CHUNK_SIZE, 2 * TARGET_LATENCY, MAX_CHUNK_SIZE // 2),
         (4 * MIN_CHUNK_SIZE, TARGET_LATENCY * 0.7, 4 * MIN_CHUNK_SIZE),
     ],
-)  # fmt: skip
+)
 def test_next_chunk_size(size: int, seconds: float, expected: int) -> None:
     assert next_chunk_size(size, seconds) == expected
 
@@ -82,10 +85,10 @@ def test_truncated_image_raises(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("errors", "reason"),
     [
-        ("Traceback …\nEOFError: the other end has gone\n", "the machine that it left did not give it its memory"),
-        ("Traceback …\nBrokenPipeError: [Errno 32] Broken pipe\n", "the machine that it left"),
-        ("Traceback …\nOSError: [Errno 12] Cannot allocate\n", "not get its memory here: OSError: .* Cannot allocate$"),
-        ("", "here: the program that gives it was ended"),
+        ("Traceback …\nEOFError: the connection closed\n", "the source node did not deliver the task's memory"),
+        ("Traceback …\nBrokenPipeError: [Errno 32] Broken pipe\n", "the source node"),
+        ("Traceback …\nOSError: [Errno 12] Cannot allocate\n", "fault handler failed: OSError: .* Cannot allocate$"),
+        ("", "fault handler failed: it was killed"),
     ],
 )
 def test_explain_failure(errors: str, reason: str) -> None:
@@ -99,4 +102,4 @@ def test_invalid_images_are_rejected(memory: bytes, pages: bytes) -> None:
         Path(directory, "mm-7.img").write_bytes(b"magicnum" + memory)
         Path(directory, "pagemap-7.img").write_bytes(b"magicnum" + pages)
         with suppress(MigrationError):
-            assert read_memory_image(Path(directory), 7).list_lazy_ranges() == [], "there is nothing in it"
+            assert read_memory_image(Path(directory), 7).list_lazy_ranges() == []

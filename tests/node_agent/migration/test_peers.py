@@ -58,7 +58,7 @@ async def test_revoked_target_gets_nothing(nodes):
         source.send_message(page=1)
         assert target.receive_message() == {"page": 1}
         manager.update_allowlist(AllowlistUpdate(revoked=(source.peer.serial,), incremental=True))
-        with pytest.raises(MigrationError, match="broke"):
+        with pytest.raises(MigrationError, match="lost the connection"):
             source.send_message(page=2)
     error, target = await connect_to(manager, other)
     target.close()

@@ -1,4 +1,4 @@
-"""A task that moves runs before its memory is there. It never runs without, and goes on where that is."""
+"""Tests of post-copy migration. If pages are lost, the target's copy must die and the source's copy must resume."""
 
 from __future__ import annotations
 
@@ -59,14 +59,14 @@ async def test_handler_death_kills_process(nodes: Pair) -> None:
 
 
 async def start_post_copy(source: Node, target: Node, name: str, proxy: str = "") -> None:
-    """Have a task go on at its target while most of its memory is still here."""
+    """Resume a task on the target while most of its memory is still on the source."""
     start_migration(source, target, name, proxy, post_copy=True)
     assert (await target.expect_phase("arrived")).data["post_copy"]
     await in_thread(target.launcher.adopt, name)
 
 
 def list_page_processes(node: Node) -> list[psutil.Process]:
-    """Return what gives memory to those who have left a node without it, or come."""
+    """Return a node's page servers and fault handlers."""
     children = helper_process(node).children()
     alive = [item for item in children if item.status() != psutil.STATUS_ZOMBIE]
     return [item for item in alive if {"--lazy-pages", fault_handler.__name__} & set(item.cmdline())]
@@ -82,29 +82,25 @@ async def test_task_runs_before_pages_arrive(nodes: Pair) -> None:
         assert status.data["post_copy"]
         assert status.data["bytes"] < 60 * MB
         (page_server,), (handler,) = list_page_processes(source), list_page_processes(target)
-        assert page_server.net_connections("inet") == handler.net_connections("inet") == [], (
-            "nobody else can reach them"
-        )
+        assert page_server.net_connections("inet") == handler.net_connections("inet") == [], "no open ports"
         after = await in_thread(target.launcher.adopt, task.name)
         steps = target.home(task.name) / "steps"
         size = steps.stat().st_size
-        await async_wait_for(lambda: steps.stat().st_size > size, "steps there")
-        assert target.driver_messages[-1] == status, "and its memory is still on its way"
+        await async_wait_for(lambda: steps.stat().st_size > size, "progress on the target")
+        assert target.driver_messages[-1] == status, "pages are still being transferred"
     finally:
         source.rate = inf
-    await async_wait_for(lambda: target.driver_messages[-1] != status, "all of its memory")
+    await async_wait_for(lambda: target.driver_messages[-1] != status, "all pages")
     assert (await target.expect_phase("arrived")).data["post_copy"] is False
     original = source.get_pid(task.name)
-    await async_wait_for(
-        lambda: get_process_state(original) == "T", "CRIU's end, after which it stands still by itself"
-    )
+    await async_wait_for(lambda: get_process_state(original) == "T", "CRIU to detach")
     source.manager.handle_message(MigrationResolved(transfer_id=task.name, resume=False))
     assert_intact(await target.result(after))
     await source.wait_for_cleanup(task.name)
 
 
 def remap_memory() -> dict[str, bool]:
-    """Do all that can be done with memory, when told to; return of what it was right afterwards."""
+    """Resize, discard, unmap, split, move and fork mappings on request. Return which have the correct contents."""
     import ctypes
     import mmap
 
@@ -120,7 +116,7 @@ def remap_memory() -> dict[str, bool]:
         for number in range(size // page):
             memory[number * page : number * page + 4] = marks[4 * number : 4 * number + 4]
     moved, emptied, unmapped, split, forked, destination, onto, *others = mappings
-    Path("steps").write_text("begun")
+    Path("steps").write_text("started")
     while not Path("change").exists():
         time.sleep(0.001)
 
@@ -166,16 +162,16 @@ async def test_remap_during_post_copy(nodes: Pair) -> None:
         after = await in_thread(target.launcher.adopt, task.name)
         (target.home(task.name) / "change").touch()
         await asyncio.sleep(0.2)
-        assert list_page_processes(target), "it is on its way"
+        assert list_page_processes(target), "pages are still being transferred"
     finally:
         source.rate = inf
-    await async_wait_for(lambda: not target.last_status_data().get("post_copy"), "all of its memory")
+    await async_wait_for(lambda: not target.last_status_data().get("post_copy"), "all pages")
     source.manager.handle_message(MigrationResolved(transfer_id=task.name, resume=False))
     results = await target.result(after)
     assert all(results.values()), results
 
 
-@pytest.mark.parametrize("fault", ["target killed", "cable cut", "source's CRIU killed"])
+@pytest.mark.parametrize("fault", ["target killed", "disconnect", "source's CRIU killed"])
 async def test_page_loss_resumes_on_source(nodes: Pair, fault: str) -> None:
     source, target = nodes
     task = await source.start_task(count_steps, 150)
@@ -186,7 +182,7 @@ async def test_page_loss_resumes_on_source(nodes: Pair, fault: str) -> None:
             await start_post_copy(source, target, task.name, proxy)
             if fault == "target killed":
                 kill_helper(target)()
-            elif fault == "cable cut":
+            elif fault == "disconnect":
                 disconnect.set()
             else:
                 list_page_processes(source)[0].kill()
@@ -194,16 +190,16 @@ async def test_page_loss_resumes_on_source(nodes: Pair, fault: str) -> None:
     finally:
         source.rate = inf
     exits = [item for item in target.worker_messages if isinstance(item, ProcessExited) and item.name == task.name]
-    assert exits[-1].text, "no task is to blame"
+    assert exits[-1].text, "the exit must not count as a task failure"
     pid = source.get_pid(task.name)
-    await async_wait_for(lambda: get_process_state(pid) in "Tt", "a copy that only the scheduler lets go on")
+    await async_wait_for(lambda: get_process_state(pid) in "Tt", "the source's copy to be suspended")
     source.manager.handle_message(MigrationResolved(transfer_id=task.name, resume=True))
     original = source.manager.registry.processes[task.name]
     await async_wait_for(
-        lambda: not original.transfer_id and get_process_state(pid) not in "Tt", "the copy that goes on"
+        lambda: not original.transfer_id and get_process_state(pid) not in "Tt", "the source to resume"
     )
     start_migration(source, target, task.name, post_copy=True)
-    assert not (await target.expect_phase("arrived")).data["post_copy"], "it takes no chance twice"
+    assert not (await target.expect_phase("arrived")).data["post_copy"], "the retry must not use post-copy"
     assert_intact(await target.result(await adopt(source, target, task.name)))
 
 
@@ -211,7 +207,7 @@ async def test_source_loss_aborts_restore(nodes: Pair, monkeypatch: pytest.Monke
     source, target = nodes
     task = await source.start_task(count_steps, 150)
     before = helper_process(target).children(recursive=True)
-    # Its source dies at the first question.
+    # The source disconnects at the first page request.
     monkeypatch.setattr(
         protocol,
         "hand_off_post_copy",

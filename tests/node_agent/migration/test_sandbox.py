@@ -1,4 +1,4 @@
-"""Tasks that may travel are guests as others are: confined, frozen for the owner, and ended with the loan."""
+"""Migratable tasks of a real agent are sandboxed, suspended for the owner and killed with the agent."""
 
 from __future__ import annotations
 
@@ -23,19 +23,19 @@ pytestmark = pytest.mark.criu
 
 
 def wait_for_stop(directory: str) -> tuple[int, str]:
-    """Say that it runs, and wait until it is enough; a module that was uploaded must be there."""
+    """Import an uploaded module, wait for the stop file, and return the PID and working directory."""
     import_module("uploaded_for_all")
-    Path(directory, "begun").touch()
-    while not Path(directory, "enough").exists():
+    Path(directory, "started").touch()
+    while not Path(directory, "stop").exists():
         time.sleep(0.01)
     return os.getpid(), str(Path.cwd())
 
 
 def list_task_processes(agent: AgentProcess) -> list[psutil.Process]:
-    """Return the processes of movable capsules of the agent: the one that runs the task, and what is ready."""
+    """Return the processes in the agent's containers, including the warm one."""
     processes = []
     for process in helper_processes(agent.process.pid):
-        with suppress(psutil.Error):  # it has just ended
+        with suppress(psutil.Error):  # The process has exited.
             if "computemesh.node_agent.migration.container.init" in process.cmdline():
                 processes.append(process)
     return processes
@@ -47,22 +47,22 @@ async def test_task_follows_agent_lifecycle(mesh: Mesh) -> None:
     await mesh.wait_for_worker(agent)
     await async_wait_for(
         lambda: any(heartbeat.migration_address for heartbeat in mesh.driver.received(Heartbeat)),
-        "an address for capsules",
+        "the migration address",
     )
     module = mesh.directory / "uploaded_for_all.py"
     module.touch()
     await mesh.client.upload_file(str(module))
     module.unlink()
     task = mesh.submit(wait_for_stop, str(mesh.directory), migrate=True)
-    await async_wait_for((mesh.directory / "begun").exists, "the task's start")
+    await async_wait_for((mesh.directory / "started").exists, "the task's start")
     await cli_output(agent.home, "pause")
     await async_wait_for(
-        lambda: all(is_stopped(process.pid) for process in list_task_processes(agent)), "frozen capsules"
+        lambda: all(is_stopped(process.pid) for process in list_task_processes(agent)), "the suspension"
     )
-    await async_wait_for(lambda: not mesh.driver.received(Heartbeat)[-1].migration_address, "who is frozen takes none")
+    await async_wait_for(lambda: not mesh.driver.received(Heartbeat)[-1].migration_address, "an empty address")
     await cli_output(agent.home, "resume")
-    (mesh.directory / "enough").touch()
+    (mesh.directory / "stop").touch()
     assert await task == (2, "/task/home")
-    warm = await async_wait_for(lambda: list_task_processes(agent), "one that is ready for the next task")
+    warm = await async_wait_for(lambda: list_task_processes(agent), "the warm process")
     agent.process.kill()
-    await async_wait_for(lambda: not any(process.is_running() for process in warm), "the end of all with its agent")
+    await async_wait_for(lambda: not any(process.is_running() for process in warm), "all processes to exit")

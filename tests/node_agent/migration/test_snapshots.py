@@ -1,4 +1,4 @@
-"""A running task is saved every so often, and goes on elsewhere from its image when its machine is gone."""
+"""Tests of storing, replicating and restoring snapshots."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def to_block_set(extents: list[tuple[int, int]]) -> set[int]:
 def test_subtract_extents(extents: list[tuple[int, int]], others: list[tuple[int, int]]) -> None:
     difference = subtract_extents(extents, others)
     assert to_block_set(difference) == to_block_set(extents) - to_block_set(others)
-    assert difference == merge_extents(difference), "in order, each once"
+    assert difference == merge_extents(difference), "sorted and disjoint"
 
 
 def test_output_offset_maps_to_restore() -> None:
@@ -63,9 +63,9 @@ def test_output_offset_maps_to_restore() -> None:
 
 
 def store_snapshot(store: SnapshotStore, contents: bytes) -> tuple[str, int]:
-    """Keep an image of one file; return its name, and how much of it was new."""
+    """Store a snapshot of one file. Return its ID and the number of new bytes."""
     writer, snapshot_id = BlockWriter(store, 100 * MB), next(TRANSFER_IDS)
-    writer.send(FILE_CHUNK, b"file", 0, contents)
+    writer.append(FILE_CHUNK, b"file", 0, contents)
     store.commit(snapshot_id, encode_index(writer.records), b"{}")
     return snapshot_id, writer.new_bytes
 
@@ -78,7 +78,7 @@ def test_deduplication_and_pruning(tmp_path: Path) -> None:
     store = SnapshotStore(tmp_path / next(TRANSFER_IDS))
     memory = os.urandom(3 * MB + 100)
     first, full = store_snapshot(store, memory)
-    # Something new before all else moves the rest, as a process's new memory does.
+    # A new allocation shifts the rest of the memory image.
     second, new = store_snapshot(store, os.urandom(5 * BLOCK_SIZE) + memory)
     assert (full, new) == (len(memory), 5 * BLOCK_SIZE)
     third, new = store_snapshot(store, memory[: 2 * MB])
@@ -108,9 +108,6 @@ def test_corrupt_snapshot_is_not_reused(tmp_path: Path) -> None:
     assert store_snapshot(store, memory)[1] == MB
 
 
-# ---------------------------------------------------------------- two machines
-
-
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def nodes(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[tuple[Node, Node]]:
     async with two_nodes(tmp_path_factory.mktemp("nodes")) as pair:
@@ -118,7 +115,7 @@ async def nodes(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[tuple
 
 
 def mutate_memory(megabytes: int) -> tuple[int, bool]:
-    """Count steps in memory and in a file, until it is enough; return how many, and whether both tell the same."""
+    """Count steps in memory and in a file until stopped. Return the count and whether both agree."""
     import numpy as np
 
     numbers = np.random.default_rng(1).random(megabytes * MB // 8)
@@ -168,7 +165,7 @@ async def test_restores_newest_intact_snapshot(nodes: tuple[Node, Node]) -> None
     for node in nodes:
         node.manager.handle_message(PruneSnapshots(name=name, keep=()))
         await async_wait_for(
-            lambda node=node: not (node.directory / node.name / "node" / "images" / name).exists(), "no image"
+            lambda node=node: not (node.directory / node.name / "node" / "snapshots" / name).exists(), "pruning"
         )
 
 
@@ -180,7 +177,7 @@ async def test_task_survives_exceeded_quota(nodes: tuple[Node, Node]) -> None:
     transfer_id = next(TRANSFER_IDS)
     with dask.config.set({"computemesh.checkpoints.snapshot-quota": "10 MB"}):
         source.manager.handle_message(TakeSnapshot(transfer_id=transfer_id, name=task.name, destination=""))
-        assert "there is no room" in (await wait_for_status(source, transfer_id, "saved", "failed")).text
+        assert "not enough space" in (await wait_for_status(source, transfer_id, "saved", "failed")).text
     assert (await source.result(task))[1]
     assert (await restore_snapshot(target, task.name, (transfer_id,))).phase == "failed"
 

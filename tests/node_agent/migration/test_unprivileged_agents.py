@@ -11,6 +11,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
@@ -25,8 +26,7 @@ from computemesh.node_agent.migration.helper.access import (
     rejection_reason,
 )
 from computemesh.node_agent.migration.postcopy import session
-from computemesh.node_agent.migration.snapshots.store import SnapshotStore, replay
-from computemesh.node_agent.migration.snapshots.writer import BlockWriter
+from computemesh.node_agent.migration.snapshots.store import replay
 from computemesh.node_agent.migration.transfer import archive
 from computemesh.node_agent.migration.transfer.hmac import (
     RecordHmac,
@@ -42,7 +42,7 @@ from tests.node_agent.migration.unprivileged_host import TIMEOUT, start_host
 
 USER, OTHER_USER = 54321, 54322
 RunAs = Callable[..., Any]
-SIGNATURE_ERROR = "its image is not what a machine with this one's key has saved, or was changed since"
+SIGNATURE_ERROR = "the snapshot was modified or signed with a different migration key"
 
 
 @pytest.fixture(scope="module")
@@ -68,7 +68,7 @@ def test_migration(as_user: RunAs) -> None:
     assert result["intact"]
     assert result["steps"] > 1
     assert result["user"] == DEFAULT_TASK_UID
-    assert "broke" in result["failed"]
+    assert "lost the connection" in result["failed"]
     assert result["leftovers"] == []
     attacks = result["attacks"]
     assert attacks.pop("privileges")["CapEff"] == "0" * 16
@@ -106,12 +106,12 @@ def test_no_privilege_escalation(as_user: RunAs) -> None:
     for scenario, reason in {
         "agent directory": "invalid agent directory name '..'",
         "user": str(DEFAULT_TASK_UID),
-        "task name": "is no capsule's name",
+        "task name": "invalid process name",
         "symlink": "Permission denied",
         "disk": "-9 above 8 MB: True",
         "raw pages": "Invalid enum value 'pages'",
         "images": "no authenticated snapshot of m-00000001",
-        "forged images": "not sealed by a machine that has this one's key",
+        "forged images": "invalid transfer signature",
         "programs": "/usr/bin is not allowed as a mount point",
         "unreadable source": f"user {USER} has no access to /var/lib/computemesh/migration.json",
         "path traversal": "/home/../etc is not allowed as a mount point",
@@ -181,7 +181,7 @@ def test_task_uids_are_distinct() -> None:
 
 @pytest.mark.parametrize("tampering", ["", "data", "name", "key", "no signature"])
 def test_transfer_signature(tmp_path: Path, tampering: str) -> None:
-    images, directory = tmp_path / "images", tmp_path / "folder"
+    images, directory = tmp_path / "images", tmp_path / "directory"
     images.mkdir()
     directory.mkdir()
     secret, other = "ab" * 32, "cd" * 32
@@ -202,7 +202,7 @@ def test_transfer_signature(tmp_path: Path, tampering: str) -> None:
         images_fd = os.open(images, os.O_RDONLY)
         verifier = SignedStream(receiver, derive_transfer_key(secret, "01", "m-00000001"))
         if tampering:
-            with pytest.raises(MigrationError, match="not sealed"):
+            with pytest.raises(MigrationError, match="invalid transfer signature"):
                 archive.receive(verifier, images_fd, directory, 1 << 20)
         else:
             archive.receive(verifier, images_fd, directory, 1 << 20)
@@ -229,7 +229,7 @@ def test_post_copy_signature_chain(tampering: str) -> None:
     for record in forwarded.get(tampering, [first, second]):
         end.send(*record)
     if tampering:
-        with pytest.raises(MigrationError, match="not sealed"):
+        with pytest.raises(MigrationError, match="invalid transfer signature"):
             [receiver.receive(buffer) for _ in range(2)]
     else:
         assert [bytes(receiver.receive(buffer)[3]) for _ in range(2)] == [b"first", b"second"]
@@ -238,9 +238,8 @@ def test_post_copy_signature_chain(tampering: str) -> None:
 
 
 @pytest.mark.parametrize("other", ["", "image", "process", "key", "order", "signature", "no signature"])
-def test_replay_verifies_stored_signature(tmp_path: Path, other: str) -> None:
+def test_replay_verifies_stored_signature(other: str) -> None:
     secret, image, task_name = "ab" * 32, "0" * 16, "m-00000001"
-    store = SnapshotStore(tmp_path)
     signature = RecordHmac(derive_snapshot_key(secret, image, task_name))
     records = [(archive.IMAGE_CHUNK, name, 0, b"memory") for name in (b"pages-1.img", b"core-1.img")]
     for record in records:
@@ -255,13 +254,14 @@ def test_replay_verifies_stored_signature(tmp_path: Path, other: str) -> None:
         "1" * 16 if other == "image" else image,
         "m-00000002" if other == "process" else task_name,
     )
-    target = BlockWriter(store, 1 << 20)
+    sent = []
+    target = SimpleNamespace(speed=float("inf"), send=lambda kind, *_: sent.append(kind))
     if other:
         with pytest.raises(MigrationError, match=SIGNATURE_ERROR):
             replay(records, cast(RecordStream, target), "2" * 16, RecordHmac(key))
     else:
         replay(records, cast(RecordStream, target), "2" * 16, RecordHmac(key))
-    assert (target.records[-1].kind == archive.END) is not bool(other)
+    assert (sent[-1] == archive.END) is not bool(other)
 
 
 @pytest.mark.packaging

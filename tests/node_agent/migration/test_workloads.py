@@ -1,4 +1,4 @@
-"""What a running task may do and still move: tried, and written into the docs as it was found."""
+"""Check the documented table of supported workloads against real migrations."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ from tests.node_agent.migration.workloads import SUPPORTED, UNSUPPORTED, run_wor
 pytestmark = pytest.mark.criu
 
 
-PAGE = Path(__file__).parents[3] / "docs" / "what-moves.md"
-"""Written anew by this test where ``WRITE_DOCS`` is set."""
+PAGE = Path(__file__).parents[3] / "docs" / "reference" / "migration-support.md"
+"""Set ``WRITE_DOCS=1`` to regenerate its table."""
 TABLE_RULE = "| --- | --- |\n"
 
 
@@ -32,36 +32,33 @@ async def nodes(tmp_path: Path) -> AsyncIterator[tuple[Node, Node]]:
 
 
 async def try_migration(source: Node, target: Node, workloads: Sequence[str], post_copy: bool = False) -> str:
-    """Move a task that does all of this; return "moves", or why it stays. In both cases all of it must end right."""
+    """Try to migrate a task and return the table cell for the outcome. The results must be correct either way."""
     task = await source.start_task(run_workloads, workloads)
     name = task.name
     start_migration(source, target, name, post_copy=post_copy)
-    status = (source.driver_messages, target.driver_messages)
     (outcome,) = await async_wait_for(
-        lambda: {message.phase for messages in status for message in messages} - {"started", "sent"},
-        f"{workloads} there",
+        lambda: {status.phase for status in (*source.driver_messages, *target.driver_messages)} - {"started", "sent"},
+        f"the migration of {workloads}",
     )
     if outcome == "failed":
         (reason,) = [status.text for status in source.driver_messages if status.phase == "failed"]
         assert await source.result(task) == dict.fromkeys(workloads, True)
-        return "stays: " + re.sub(r"[:=][0-9]+", "", reason)
+        return "No: " + re.sub(r"[:=][0-9]+", "", reason)
     assert post_copy <= any(status.data.get("post_copy", False) for status in target.driver_messages)
     task = await adopt(source, target, name)
     await source.wait_for_cleanup(name)
     assert await target.result(task) == dict.fromkeys(workloads, True)
-    return "moves"
+    return "Yes"
 
 
 async def test_documented_support_table(nodes: tuple[Node, Node]) -> None:
     supported = list(SUPPORTED)
-    if importlib.util.find_spec("torch") is None:  # too large to be installed for one line
+    if importlib.util.find_spec("torch") is None:  # PyTorch is too large for a test dependency.
         supported = [title for title in supported if "PyTorch" not in title]
     with dask.config.set({"computemesh.agent.post-copy": False}):
         outcomes = dict.fromkeys(supported, await try_migration(*nodes, supported))
     with session.large_pipes():
-        assert await try_migration(*nodes, supported, post_copy=True) == outcomes[supported[0]], (
-            "also before their memory is there"
-        )
+        assert await try_migration(*nodes, supported, post_copy=True) == outcomes[supported[0]]
     outcomes |= {title: await try_migration(*nodes, [title]) for title in UNSUPPORTED}
     rows = [f"| {title} | {outcome} |" for title, outcome in outcomes.items()]
     before, _, after = PAGE.read_text("utf-8").partition(TABLE_RULE)

@@ -63,7 +63,7 @@ def compute(megabytes: int = 8) -> dict[str, Any]:
     numbers = np.random.default_rng(1).random(megabytes * MB // 8)
     before, steps = float(numbers.sum()), 0
     # Files outside the task directory do not migrate, so the task keeps none of them open.
-    (SHARED / "begun").touch()
+    (SHARED / "started").touch()
     while not (SHARED / "gate").exists():
         steps += 1
         time.sleep(0.005)
@@ -77,12 +77,12 @@ def compute_and_attack(home: str) -> dict[str, Any]:
 
 async def start_task(node: Node, function: Callable[..., object], *arguments: object) -> MigratableProcess:
     """Start a migratable task and wait until it runs."""
-    for name in ("gate", "begun"):
+    for name in ("gate", "started"):
         (SHARED / name).unlink(missing_ok=True)
     task: MigratableProcess = await in_thread(node.launcher.start)
     header = json.dumps({"path": sys.path, "reusable": False}).encode()
     task.send(FrameKind.RUN, [header, *pack((function, arguments))])
-    await async_wait_for((SHARED / "begun").exists, "the first step")
+    await async_wait_for((SHARED / "started").exists, "the first step")
     return task
 
 
@@ -99,7 +99,7 @@ async def finish_task(task: MigratableProcess) -> dict[str, Any]:
 async def migrate(home: Path) -> dict[str, Any]:
     """Migrate a task between two agents. The first attempt loses its connection."""
     authority = Authority()
-    first_node, second_node = [await Node(home, authority, name).open(SHARED) for name in ("here", "there")]
+    first_node, second_node = [await Node(home, authority, name).open(SHARED) for name in ("source", "target")]
     task = await start_task(first_node, compute_and_attack, str(home))
     # Without post-copy, the transfer is large enough to interrupt.
     dask.config.set({"computemesh.agent.post-copy": False})
@@ -133,11 +133,11 @@ class TamperingStream(RecordStream):
 
 async def migrate_post_copy(home: Path) -> dict[str, Any]:
     """Migrate with post-copy: with corrupted pages, normally, and with a source that exits."""
-    authority, original_follow, exit_reasons = Authority(), protocol.follow, {}
-    first_node, second_node = [await Node(home, authority, name).open(SHARED) for name in ("here", "there")]
+    authority, original_relay, exit_reasons = Authority(), protocol.follow, {}
+    first_node, second_node = [await Node(home, authority, name).open(SHARED) for name in ("source", "target")]
     task = await start_task(first_node, compute, 100)
     name, remaining = task.name, first_node.manager.registry.processes[task.name]
-    protocol.follow = lambda stream, pages: original_follow(stream, TamperingStream(pages._socket, HELPER_PEER))
+    protocol.follow = lambda stream, pages: original_relay(stream, TamperingStream(pages._socket, HELPER_PEER))
     start_migration(first_node, second_node, name, post_copy=True)
     await second_node.expect_phase("failed")
     await second_node.wait_for_cleanup(name)
@@ -146,7 +146,7 @@ async def migrate_post_copy(home: Path) -> dict[str, Any]:
     await async_wait_for(
         lambda: not remaining.transfer_id and get_process_state(remaining.pid) not in "Tt", "the source to resume"
     )
-    protocol.follow, remaining.post_copy_attempted = original_follow, False
+    protocol.follow, remaining.post_copy_attempted = original_relay, False
     start_migration(first_node, second_node, name, post_copy=True)
     post_copy = (await second_node.expect_phase("arrived")).data["post_copy"]
     result = await finish_task(await adopt(first_node, second_node, name))
@@ -203,7 +203,7 @@ def renamed(store: SnapshotStore, snapshot_id: str, transfer_id: str) -> str:
 async def snapshot_and_restore(home: Path) -> dict[str, Any]:
     """Take two snapshots. On the other agent, restore tampered copies and then the original."""
     authority = Authority()
-    first_node, second_node = [await Node(home, authority, name).open(SHARED) for name in ("here", "there")]
+    first_node, second_node = [await Node(home, authority, name).open(SHARED) for name in ("source", "target")]
     task = await start_task(first_node, compute)
     name = task.name
     owner = await interrupt_snapshot(first_node, name)
@@ -219,7 +219,7 @@ async def snapshot_and_restore(home: Path) -> dict[str, Any]:
     for node in (first_node, second_node):
         await node.manager.close()
     remaining = [
-        node.name for node in (first_node, second_node) if (node.directory / node.name / "node" / "images").exists()
+        node.name for node in (first_node, second_node) if (node.directory / node.name / "node" / "snapshots").exists()
     ]
     stored_megabytes = [statistics["new_bytes"] >> 20 for statistics in (full, incremental)]
     return {
@@ -252,9 +252,7 @@ async def migrate_mixed(home: Path) -> dict[str, Any]:
         start_migration(source, target, name)
         await target.expect_phase("arrived")
         task = await in_thread(target.launcher.adopt, name)
-        await async_wait_for(
-            lambda target=target: not target.driver_messages[-1].data["post_copy"], "all of its memory"
-        )
+        await async_wait_for(lambda target=target: not target.driver_messages[-1].data["post_copy"], "all pages")
         source.manager.handle_message(MigrationResolved(transfer_id=name, resume=False))
         await source.wait_for_cleanup(name)
     user_snapshot, _ = await take_snapshot(second_node, first_node, name)

@@ -1,8 +1,7 @@
-"""What people's tasks do, each in small: begun before a move, and compared with what is right after it.
+"""Small workloads for the table in ``docs/reference/migration-support.md``.
 
-Each is a generator that does a little at every turn, as long as it is sent True, and returns whether all was as if
-nothing had happened. `MOVING` and `STAYING` name them as users would; `docs/what-moves.md` is made of what becomes of
-them.
+Each is a generator that runs one step whenever it is sent True. When sent False, it returns whether its state is
+correct.
 """
 
 from __future__ import annotations
@@ -14,8 +13,8 @@ from collections.abc import Callable, Generator, Iterable
 from pathlib import Path
 from typing import Any
 
-STOP_FILE = "enough"
-"""A file that a task waits for."""
+STOP_FILE = "stop"
+"""Tasks finish when this file appears in their working directory."""
 MB = 1 << 20
 Workload = Generator[None, bool, bool]
 
@@ -26,7 +25,7 @@ UNSUPPORTED: dict[str, Callable[[], Workload]] = {}
 def workload(
     title: str, registry: dict[str, Callable[[], Workload]]
 ) -> Callable[[Callable[[], Workload]], Callable[[], Workload]]:
-    """Name a workload."""
+    """Register a workload under its title in the documentation."""
 
     def register(function: Callable[[], Workload]) -> Callable[[], Workload]:
         registry[title] = function
@@ -36,14 +35,14 @@ def workload(
 
 
 def run_workloads(titles: Iterable[str]) -> dict[str, bool]:
-    """Do all of these things in one task until there is `ENOUGH`; return of which all was right."""
+    """Interleave workloads until `STOP_FILE` exists, and return whether each was correct."""
     generators = {title: (SUPPORTED | UNSUPPORTED)[title]() for title in titles}
     for generator in generators.values():
         next(generator)
     while not Path(STOP_FILE).exists():
         for generator in generators.values():
             generator.send(True)
-        Path("steps").write_text("begun")
+        Path("steps").write_text("started")
         time.sleep(0.005)
     return {title: _finish(generator) for title, generator in generators.items()}
 
@@ -56,10 +55,10 @@ def _finish(generator: Workload) -> bool:
     return False
 
 
-# Those with processes of their own come first: what is forked should not find threads of libraries.
+# Workloads that fork come first, before any library has started threads.
 
 
-@workload("A pool of processes (`multiprocessing`, `concurrent.futures`)", SUPPORTED)
+@workload("Process pools (`multiprocessing`, `concurrent.futures`)", SUPPORTED)
 def pool() -> Workload:
     import multiprocessing
 
@@ -84,7 +83,7 @@ def children() -> Workload:
         return sent == received and cat.wait() == 0
 
 
-@workload("joblib's processes", SUPPORTED)
+@workload("joblib worker processes", SUPPORTED)
 def joblib_processes() -> Workload:
     import joblib
 
@@ -95,7 +94,7 @@ def joblib_processes() -> Workload:
         return correct
 
 
-@workload("asyncio, with a subprocess", SUPPORTED)
+@workload("asyncio with a subprocess", SUPPORTED)
 def asynchronous() -> Workload:
     import asyncio
 
@@ -154,7 +153,7 @@ def plain_python() -> Workload:
     return numbers == [reference.random() for _ in numbers]
 
 
-@workload("NumPy, with BLAS in several threads", SUPPORTED)
+@workload("NumPy with multithreaded BLAS", SUPPORTED)
 def numpy_with_threads() -> Workload:
     import numpy as np
     from threadpoolctl import threadpool_limits
@@ -186,7 +185,7 @@ def pandas_table() -> Workload:
     return correct
 
 
-@workload("scikit-learn, with several threads", SUPPORTED)
+@workload("scikit-learn with multiple threads", SUPPORTED)
 def scikit_learn() -> Workload:
     import numpy as np
     from sklearn.ensemble import RandomForestClassifier
@@ -225,18 +224,18 @@ def pytorch() -> Workload:
     )
 
 
-@workload("Files in its working directory, open and half written", SUPPORTED)
+@workload("Open, partially written files in the working directory", SUPPORTED)
 def task_files() -> Workload:
     with Path("log").open("w+") as log:
         steps = 0
         while (yield):
             steps += 1
-            log.write("once more\n")  # a part of it is in Python's buffer when it moves
+            log.write("once more\n")  # Some data is still buffered during the migration.
         log.seek(0)
         return log.read() == "once more\n" * steps
 
 
-@workload("A file of the system's or Python's, open; the other machine has the same", SUPPORTED)
+@workload("Open system or Python files that are identical on the target", SUPPORTED)
 def system_files() -> Workload:
     with Path(os.__file__).open() as source:
         text = source.read(100)
@@ -245,7 +244,7 @@ def system_files() -> Workload:
         return text + source.read() == Path(os.__file__).read_text("utf-8")
 
 
-@workload("Temporary files that are deleted and still open", SUPPORTED)
+@workload("Deleted temporary files that are still open", SUPPORTED)
 def deleted_files() -> Workload:
     import tempfile
 
@@ -257,7 +256,7 @@ def deleted_files() -> Workload:
         return file.read() == b"x" * steps
 
 
-@workload("Files in its memory (`mmap`, `numpy.memmap`)", SUPPORTED)
+@workload("Memory-mapped files (`mmap`, `numpy.memmap`)", SUPPORTED)
 def mapped_files() -> Workload:
     import numpy as np
 
@@ -289,7 +288,7 @@ def shared_memory() -> Workload:
         memory.unlink()
 
 
-@workload("Timers, signals and clocks that only go forward", SUPPORTED)
+@workload("Timers, signals and monotonic clocks", SUPPORTED)
 def timers() -> Workload:
     import signal
 
@@ -320,7 +319,7 @@ def logging_to_a_file() -> Workload:
     return sorted(lines) == sorted(f"step {number + 1}" for number in range(steps))
 
 
-@workload("SQLite with a write-ahead log, in the middle of a transaction", SUPPORTED)
+@workload("SQLite with a write-ahead log, during a transaction", SUPPORTED)
 def sqlite_wal() -> Workload:
     import sqlite3
 
@@ -336,7 +335,7 @@ def sqlite_wal() -> Workload:
         return bool(reference.execute("select count(*) from steps").fetchone() == (steps,))
 
 
-@workload("A network connection that it has closed", SUPPORTED)
+@workload("Closed network connections", SUPPORTED)
 def closed_connection() -> Workload:
     import socket
 
@@ -347,7 +346,7 @@ def closed_connection() -> Workload:
     return True
 
 
-@workload("Modules that are imported after the move", SUPPORTED)
+@workload("Imports after the migration", SUPPORTED)
 def later_imports() -> Workload:
     while (yield):
         pass
@@ -370,7 +369,7 @@ def sqlite_rollback() -> Workload:
         return bool(database.execute("select count(*) from steps").fetchone() == (steps,))
 
 
-@workload("An open network connection", UNSUPPORTED)
+@workload("Open network connections", UNSUPPORTED)
 def open_connection() -> Workload:
     import socket
 
@@ -380,7 +379,7 @@ def open_connection() -> Workload:
     return True
 
 
-@workload("A UDP socket that is connected", UNSUPPORTED)
+@workload("Connected UDP sockets", UNSUPPORTED)
 def connected_udp() -> Workload:
     import socket
 
