@@ -75,7 +75,7 @@ class Credentials:
     driver: str
     authority: str
     certificate: str
-    key: Key
+    key: str
 
 
 def read_credentials(identity: Identity) -> Credentials:
