@@ -15,7 +15,7 @@ from computemesh.security.certificates import Peer, Role, get_comm_peer
 NODE_TO_SCHEDULER = frozenset(
     {
         "add_keys", "close-client", "gather", "get_task_status", "get_worker_service_addr",
-        "heartbeat_worker", "identity", "log_event", "mesh_checkpoint_told", "mesh_checkpoints", "mesh_delegate",
+        "heartbeat_worker", "identity", "log_event", "mesh_checkpoint_status", "mesh_checkpoints", "mesh_delegate",
         "mesh_restore_snapshot", "mesh_can_reattach", "missing_workers", "ping", "register-worker",
         "shuffle_barrier", "shuffle_get", "shuffle_get_or_create", "shuffle_restrict_task",
         "unregister", "versions", "who_has", "worker-status-change", "worker_status_change",
@@ -38,7 +38,7 @@ WORKER_ONLY_STREAM = NODE_STREAM - {"close-stream", "keep-alive", "log-event"}
 
 DENIED_TO_USERS = frozenset(
     {
-        "connection_stream", "mesh_checkpoint_told", "mesh_checkpoints", "mesh_delegate", "mesh_restore_snapshot",
+        "connection_stream", "mesh_checkpoint_status", "mesh_checkpoints", "mesh_delegate", "mesh_restore_snapshot",
         "mesh_can_reattach", "register-worker", "heartbeat_worker", "register_nanny", "unregister", "unregister_nanny",
         "run_function", "register_scheduler_plugin", "unregister_scheduler_plugin", "register_nanny_plugin",
         "unregister_nanny_plugin", "terminate", "restart", "restart_workers", "retire_workers",

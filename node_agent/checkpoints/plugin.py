@@ -140,74 +140,79 @@ class CheckpointExtension:
             logger.warning("Cannot query the scheduler for checkpoints of task %s: %s", key, type(error).__name__)
             return {}
 
-    def report(self, status: str, key: Key, task: str, name: str, lock: asyncio.Lock) -> None:
+    def report(self, status: str, key: Key, token: str, name: str, lock: asyncio.Lock) -> None:
         """Report a checkpoint's status to the scheduler. Thread-safe. Reports that share `lock` arrive in order."""
 
         async def report_in_order() -> None:
             async with lock:
-                await self._report(status, key, task, name)
+                await self._report(status, key, token, name)
 
         get_event_loop(self.worker).call_soon_threadsafe(self._spawn, report_in_order())
 
-    async def _report(self, status: str, key: Key, task: str, name: str) -> None:
-        """Report a checkpoint's status, then delete the checkpoints that the scheduler no longer needs."""
+    async def _report(self, status: str, key: Key, token: str, name: str) -> None:
+        """Report a checkpoint's status, then delete the checkpoints that the scheduler no longer needs.
+
+        `status` is ``stored``, ``resumed``, ``missing`` (at the replication source) or ``failed`` (to replicate).
+        """
         if not self._cleanup_started:
             self._cleanup_started = True
             self._spawn(self._expire_periodically())
         try:
-            reply = await self.worker.scheduler.mesh_checkpoint_told(
-                worker=self.worker.address, what=status, key=key, task=task, name=name, shared=self.shared
+            reply = await self.worker.scheduler.mesh_checkpoint_status(
+                worker=self.worker.address, status=status, key=key, token=token, name=name, shared=self.shared
             )
         except OSError as error:
             logger.warning("Cannot report a checkpoint of task %s to the scheduler: %s", key, type(error).__name__)
             return
         if reply is not None:
-            await asyncio.to_thread(self._prune, task, reply["keep"], reply["order"], name)
+            await asyncio.to_thread(self._prune, token, reply["retain"], reply["sequence"], name)
 
     def handle_request(
         self,
         key: Key,
-        task: str,
-        keep: Sequence[str],
-        order: int,
-        copy: str = "",
+        token: str,
+        retain: Sequence[str],
+        sequence: int,
+        replicate: str = "",
         source: str = "",
         **_kwargs: object,
     ) -> None:
         """Prune a task's checkpoints as the scheduler requests, and optionally replicate one from `source`."""
-        self._spawn(self._prune_and_replicate(key, task, keep, order, copy, source))
+        self._spawn(self._prune_and_replicate(key, token, retain, sequence, replicate, source))
 
     async def _prune_and_replicate(
-        self, key: Key, task: str, keep: Sequence[str], order: int, copy: str, source: str
+        self, key: Key, token: str, retain: Sequence[str], sequence: int, replicate: str, source: str
     ) -> None:
-        await asyncio.to_thread(self._prune, task, keep, order)
-        if not copy:
+        await asyncio.to_thread(self._prune, token, retain, sequence)
+        if not replicate:
             return
-        self.store.pin(task, copy)
+        self.store.pin(token, replicate)
         try:
-            await self._replicate(task, copy, source)
+            await self._replicate(token, replicate, source)
         except (InvalidCheckpointError, CheckpointQuotaError, OSError) as error:
             # Usually the task has finished in the meantime.
             logger.info("Cannot replicate a checkpoint of task %s from %s: %r", key, source, error)
-            await self._report("missing" if isinstance(error, InvalidCheckpointError) else "unable", key, task, copy)
+            await self._report(
+                "missing" if isinstance(error, InvalidCheckpointError) else "failed", key, token, replicate
+            )
         else:
-            await self._report("kept", key, task, copy)
+            await self._report("stored", key, token, replicate)
 
-    def _prune(self, task: str, keep: Sequence[str], order: int, unpin: str = "") -> None:
-        if order == FINAL_SEQUENCE_NUMBER:
-            self.store.remove(task)
+    def _prune(self, token: str, retain: Sequence[str], sequence: int, unpin: str = "") -> None:
+        if sequence == FINAL_SEQUENCE_NUMBER:
+            self.store.remove(token)
         else:
-            self.store.prune(task, keep, order, unpin)
+            self.store.prune(token, retain, sequence, unpin)
 
-    async def get_chunk(self, task: str, name: str, start: int) -> bytes | None:
+    async def get_chunk(self, token: str, name: str, start: int) -> bytes | None:
         """Return a chunk of a blob to another worker, or None if it cannot be read."""
         try:
-            return await asyncio.to_thread(self.store.read_chunk, task, name, start)
+            return await asyncio.to_thread(self.store.read_chunk, token, name, start)
         except (OSError, InvalidCheckpointError):
             logger.debug("Cannot read checkpoint blob %s", name, exc_info=True)
             return None
 
-    async def fetch(self, task: str, name: str, source: str) -> list[Buffer]:
+    async def fetch(self, token: str, name: str, source: str) -> list[Buffer]:
         """Download a checkpoint's parts from the worker at `source`.
 
         Raises
@@ -218,23 +223,23 @@ class CheckpointExtension:
             If the worker does not respond.
         """
         return [
-            await self._fetch_blob(task, part, source)
-            for part in parse_manifest(await self._fetch_blob(task, name, source))
+            await self._fetch_blob(token, part, source)
+            for part in parse_manifest(await self._fetch_blob(token, name, source))
         ]
 
-    async def _replicate(self, task: str, name: str, source: str) -> None:
-        manifest = await self._fetch_blob(task, name, source)
+    async def _replicate(self, token: str, name: str, source: str) -> None:
+        manifest = await self._fetch_blob(token, name, source)
         # Write the manifest first, so that pruning does not delete its blobs as unreferenced.
-        await asyncio.to_thread(self.store.write, task, manifest, name)
+        await asyncio.to_thread(self.store.write, token, manifest, name)
         for part in parse_manifest(manifest):
-            if not self.store.has(task, part):
-                await asyncio.to_thread(self.store.write, task, await self._fetch_blob(task, part, source), part)
+            if not self.store.has(token, part):
+                await asyncio.to_thread(self.store.write, token, await self._fetch_blob(token, part, source), part)
 
-    async def _fetch_blob(self, task: str, name: str, source: str) -> bytearray:
+    async def _fetch_blob(self, token: str, name: str, source: str) -> bytearray:
         data = bytearray()
         while True:
             async with asyncio.timeout(RPC_TIMEOUT):
-                chunk = await self.worker.rpc(source).mesh_checkpoint_chunk(task=task, name=name, start=len(data))
+                chunk = await self.worker.rpc(source).mesh_checkpoint_chunk(token=token, name=name, start=len(data))
             if chunk is None:
                 raise InvalidCheckpointError(f"Blob {name[:12]} no longer exists.")
             data += chunk
@@ -275,8 +280,8 @@ class WorkerCheckpointBackend:
     def _get_candidates(self) -> Iterator[tuple[str, list[str]]]:
         if self._candidates is None:
             reply = self._extension.query_scheduler(self._key)
-            self._token = reply.get("task", "")
-            self._candidates = iter(reply.get("kept", ()))
+            self._token = reply.get("token", "")
+            self._candidates = iter(reply.get("checkpoints", ()))
             if not self._token:
                 self.save_duration = None
         return self._candidates
@@ -293,7 +298,7 @@ class WorkerCheckpointBackend:
                 except (InvalidCheckpointError, OSError) as error:
                     logger.warning("Cannot load a checkpoint of task %s from %s: %r", self._key, source, error)
                     continue
-                self._extension.report("goes-on", self._key, self._token, name, self._report_lock)
+                self._extension.report("resumed", self._key, self._token, name, self._report_lock)
                 return parts
         return None
 
@@ -313,7 +318,7 @@ class WorkerCheckpointBackend:
         self.save_duration, start = None, time.monotonic()
         try:
             name = self._extension.store.save(self._token, parts)
-            self._extension.report("kept", self._key, self._token, name, self._report_lock)
+            self._extension.report("stored", self._key, self._token, name, self._report_lock)
         except Exception as error:  # a storage error must not fail the task
             logger.warning("Cannot save a checkpoint of task %s: %s: %s", self._key, type(error).__name__, error)
             self.save_duration = FAILED_SAVE_DURATION

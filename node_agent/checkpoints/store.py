@@ -65,27 +65,27 @@ class CheckpointStore:
         """Total size of the stored blobs that this instance wrote."""
         return sum(size for sizes in list(self._sizes.values()) for size in list(sizes.values()))
 
-    def save(self, task: str, parts: Sequence[Buffer]) -> str:
+    def save(self, token: str, parts: Sequence[Buffer]) -> str:
         """Write and pin a checkpoint, and return its name. Raises the same errors as `write`."""
-        with self._task_locks[task]:
-            names = [self.write(task, part) for part in parts]
-            name = self.write(task, json.dumps(names).encode())
-            self.pin(task, name)
+        with self._task_locks[token]:
+            names = [self.write(token, part) for part in parts]
+            name = self.write(token, json.dumps(names).encode())
+            self.pin(token, name)
         return name
 
-    def pin(self, task: str, name: str) -> None:
+    def pin(self, token: str, name: str) -> None:
         """Protect a checkpoint from `prune` until the scheduler knows about it."""
-        self._pinned[task].add(name)
+        self._pinned[token].add(name)
 
-    def load(self, task: str, name: str) -> list[Buffer]:
+    def load(self, token: str, name: str) -> list[Buffer]:
         """Return a checkpoint's parts. Raise `InvalidCheckpointError` if one is missing or corrupt."""
-        return [self.read(task, part) for part in self.read_manifest(task, name)]
+        return [self.read(token, part) for part in self.read_manifest(token, name)]
 
-    def read_manifest(self, task: str, name: str) -> list[str]:
+    def read_manifest(self, token: str, name: str) -> list[str]:
         """Return the names of a checkpoint's blobs. Raise `InvalidCheckpointError` if the manifest is unreadable."""
-        return parse_manifest(self.read(task, name))
+        return parse_manifest(self.read(token, name))
 
-    def prune(self, task: str, names: Iterable[str], sequence: int, unpin: str = "") -> None:
+    def prune(self, token: str, names: Iterable[str], sequence: int, unpin: str = "") -> None:
         """Delete the blobs of a task that no retained or pinned checkpoint references.
 
         Parameters
@@ -99,53 +99,53 @@ class CheckpointStore:
         unpin : str, optional
             A pinned checkpoint that the scheduler has now acknowledged.
         """
-        with self._task_locks[task]:
-            self._pinned[task].discard(unpin)
-            if sequence < self._sequences.get(task, 0):
+        with self._task_locks[token]:
+            self._pinned[token].discard(unpin)
+            if sequence < self._sequences.get(token, 0):
                 return
-            self._sequences[task] = sequence
+            self._sequences[token] = sequence
             referenced: set[str] = set()
-            for name in {*names, *self._pinned[task]}:
+            for name in {*names, *self._pinned[token]}:
                 with log_and_suppress(InvalidCheckpointError):
-                    referenced |= {name, *self.read_manifest(task, name)}
-            for name in self._list_blobs(task) - referenced:
+                    referenced |= {name, *self.read_manifest(token, name)}
+            for name in self._list_blobs(token) - referenced:
                 with log_and_suppress(OSError):
-                    self._fs.rm_file(self._path(task, name))
-                self._forget(task, name)
+                    self._fs.rm_file(self._path(token, name))
+                self._forget(token, name)
 
-    def _list_blobs(self, task: str) -> set[str]:
+    def _list_blobs(self, token: str) -> set[str]:
         if self._limit is not None:
-            return set(self._sizes.get(task, ()))
+            return set(self._sizes.get(token, ()))
         # A shared store also contains blobs from the task's earlier attempts on other nodes.
         with log_and_suppress(OSError):
-            return {str(file).rpartition("/")[2] for file in self._fs.ls(self._path(task), detail=False)}
+            return {str(file).rpartition("/")[2] for file in self._fs.ls(self._path(token), detail=False)}
         return set()
 
-    def remove(self, task: str) -> None:
+    def remove(self, token: str) -> None:
         """Delete all checkpoints of a task."""
-        with self._task_locks[task], log_and_suppress(OSError):
-            self._fs.rm(self._path(task), recursive=True)
+        with self._task_locks[token], log_and_suppress(OSError):
+            self._fs.rm(self._path(token), recursive=True)
         with self._lock:
             for table in (self._sizes, self._pinned, self._task_locks, self._sequences):
-                table.pop(task, None)
+                table.pop(token, None)
 
     def expire(self, max_age: float) -> None:
         """Delete the checkpoints of tasks that wrote nothing for `max_age` seconds and were never cleaned up."""
         with log_and_suppress(OSError, NotImplementedError):
             for directory in self._fs.ls(self._root, detail=False):
-                task = str(directory).rstrip("/").rpartition("/")[2]
-                if not _TOKEN_PATTERN.fullmatch(task):
+                token = str(directory).rstrip("/").rpartition("/")[2]
+                if not _TOKEN_PATTERN.fullmatch(token):
                     continue
                 mtimes = [self._fs.modified(file).timestamp() for file in self._fs.ls(directory, detail=False)]
                 if mtimes and time.time() - max(mtimes) > max_age:
-                    self.remove(task)
+                    self.remove(token)
 
     def clear(self) -> None:
         """Delete the checkpoints of all tasks that this instance wrote to."""
-        for task in list(self._sizes):
-            self.remove(task)
+        for token in list(self._sizes):
+            self.remove(token)
 
-    def write(self, task: str, data: Buffer, name: str = "") -> str:
+    def write(self, token: str, data: Buffer, name: str = "") -> str:
         """Write a blob unless it is already stored, and return its name. Pass `name` to avoid hashing it again.
 
         Raises
@@ -156,9 +156,9 @@ class CheckpointStore:
             If the write fails.
         """
         name, size = name or hash_blob(data), memoryview(data).nbytes
-        path = self._path(task, name)
+        path = self._path(token, name)
         with self._lock:
-            sizes = self._sizes.setdefault(task, {})
+            sizes = self._sizes.setdefault(token, {})
             if name in sizes:
                 return name
             if self._limit is not None and self.nbytes + size > self._limit:
@@ -168,7 +168,7 @@ class CheckpointStore:
             sizes[name] = size
         try:
             if self._local:
-                self._create_directory(task)
+                self._create_directory(token)
                 # Rename for atomicity. Writes to object stores are already atomic.
                 temporary = f"{path}.{secrets.token_hex(4)}"
                 self._fs.pipe_file(temporary, data)
@@ -176,49 +176,49 @@ class CheckpointStore:
             else:
                 self._fs.pipe_file(path, bytes(data))
         except BaseException:
-            self._forget(task, name)
+            self._forget(token, name)
             raise
         return name
 
-    def read(self, task: str, name: str) -> bytearray:
+    def read(self, token: str, name: str) -> bytearray:
         """Return a mutable copy of a blob. Raise `InvalidCheckpointError` if it is missing or corrupt."""
         try:
-            data = bytearray(self._fs.cat_file(self._path(task, name)))
+            data = bytearray(self._fs.cat_file(self._path(token, name)))
         except (OSError, ValueError) as error:
             raise InvalidCheckpointError(f"Cannot read blob {name[:12]}: {type(error).__name__}: {error}") from None
         if hash_blob(data) != name:
-            self._forget(task, name)  # so that it is written again
+            self._forget(token, name)  # so that it is written again
             raise InvalidCheckpointError(f"Blob {name[:12]} does not match its checksum.")
         return data
 
-    def read_chunk(self, task: str, name: str, start: int) -> bytes:
+    def read_chunk(self, token: str, name: str, start: int) -> bytes:
         """Return up to `CHUNK_SIZE` bytes of a blob. The receiver must verify the hash."""
-        with self._fs.open(self._path(task, name), "rb") as file:
+        with self._fs.open(self._path(token, name), "rb") as file:
             file.seek(start)
             chunk: bytes = file.read(CHUNK_SIZE)
         return chunk
 
-    def has(self, task: str, name: str) -> bool:
+    def has(self, token: str, name: str) -> bool:
         """Return whether this instance has stored the blob."""
-        return name in self._sizes.get(task, {})
+        return name in self._sizes.get(token, {})
 
-    def _create_directory(self, task: str) -> None:
-        directory = Path(self._path(task))
+    def _create_directory(self, token: str) -> None:
+        directory = Path(self._path(token))
         if not directory.exists():
             directory.mkdir(parents=True, exist_ok=True)
             if self._limit is None:
                 # The task's next node may run as another user. Hash verification detects tampering.
                 directory.chmod(0o777)
 
-    def _forget(self, task: str, name: str) -> None:
+    def _forget(self, token: str, name: str) -> None:
         with self._lock:
-            self._sizes.get(task, {}).pop(name, None)
+            self._sizes.get(token, {}).pop(name, None)
 
-    def _path(self, task: str, name: str = "") -> str:
+    def _path(self, token: str, name: str = "") -> str:
         # Both values come from other nodes, so guard against path traversal.
-        if not _TOKEN_PATTERN.fullmatch(task) or (name and not _DIGEST_PATTERN.fullmatch(name)):
-            raise InvalidCheckpointError(f"Invalid checkpoint path {task}/{name}.")
-        return f"{self._root}/{task}/{name}" if name else f"{self._root}/{task}"
+        if not _TOKEN_PATTERN.fullmatch(token) or (name and not _DIGEST_PATTERN.fullmatch(name)):
+            raise InvalidCheckpointError(f"Invalid checkpoint path {token}/{name}.")
+        return f"{self._root}/{token}/{name}" if name else f"{self._root}/{token}"
 
 
 def hash_blob(data: Buffer) -> str:

@@ -120,7 +120,7 @@ class CheckpointTracker:
         """Called when a checkpoint of a task is stored outside the task's node."""
         self._unreplicated: set[Key] = set()
         """Tasks whose newest checkpoint has no replica because no worker was available."""
-        adapter.add_handlers({"mesh_checkpoints": self.handle_lookup, "mesh_checkpoint_told": self.handle_status})
+        adapter.add_handlers({"mesh_checkpoints": self.handle_lookup, "mesh_checkpoint_status": self.handle_status})
 
     # RPC handlers
 
@@ -147,10 +147,10 @@ class CheckpointTracker:
         locations = [
             [record.name, sorted(record.holders, key=lambda holder: holder != worker)] for record in tracked.records
         ]
-        return {"task": tracked.token, "kept": [[name, holders or [""]] for name, holders in locations]}
+        return {"token": tracked.token, "checkpoints": [[name, holders or [""]] for name, holders in locations]}
 
     async def handle_status(
-        self, comm: Comm, worker: str, what: str, key: Key, task: str, name: str, shared: bool = False
+        self, comm: Comm, worker: str, status: str, key: Key, token: str, name: str, shared: bool = False
     ) -> dict[str, Any] | None:
         """Record that a worker has stored a checkpoint, failed to copy it, or resumed from it.
 
@@ -159,17 +159,17 @@ class CheckpointTracker:
         tracked = self.by_key.get(tuple(key) if isinstance(key, list) else key)
         if authenticate_worker(self._scheduler, comm, worker) is None:
             return None
-        if tracked is None or tracked.token != task:
-            return {"keep": [], "order": FINAL_SEQUENCE_NUMBER}
+        if tracked is None or tracked.token != token:
+            return {"retain": [], "sequence": FINAL_SEQUENCE_NUMBER}
         tracked.shared = shared
         if tracked.ts.processing_on is not None:
             # A duplicate may have been promoted since the lookup.
             tracked.runner = tracked.ts.processing_on.address
-        if what == "goes-on":
+        if status == "resumed":
             self._report_resume(tracked, worker, name)
             return None
-        if what in ("missing", "unable"):
-            self._record_transfer_failure(tracked, worker, what)
+        if status in ("missing", "failed"):
+            self._record_transfer_failure(tracked, worker, status)
         elif not self._record_stored(tracked, worker, name) and shared:
             # An outdated worker must not clean up: it could delete a checkpoint that its successor is writing.
             return None
@@ -177,9 +177,9 @@ class CheckpointTracker:
         tracked.records = [record for record in tracked.records if record.name in retained]
         tracked.retained_by_worker[worker] = retained
         tracked.sequence += 1
-        response = {"keep": list(retained), "order": tracked.sequence}
+        response = {"retain": list(retained), "sequence": tracked.sequence}
         self._reconcile(tracked, retained)
-        if what == "kept" and (shared or worker != tracked.runner):
+        if status == "stored" and (shared or worker != tracked.runner):
             self.checkpoint_replicated(tracked.key)
         return response
 
@@ -198,12 +198,12 @@ class CheckpointTracker:
             checkpoint.holders.add(worker)
         return True
 
-    def _record_transfer_failure(self, tracked: TrackedCheckpoints, worker: str, what: str) -> None:
+    def _record_transfer_failure(self, tracked: TrackedCheckpoints, worker: str, status: str) -> None:
         name, target, source = tracked.transfer
         if target != worker:
             return
         tracked.transfer = NO_TRANSFER
-        if what == "unable":
+        if status == "failed":
             tracked.failed_targets.add(worker)
             return
         for record in tracked.records:
@@ -236,7 +236,7 @@ class CheckpointTracker:
                 source = next(iter(newest.holders))
                 tracked.transfer = CheckpointTransfer(newest.name, target, source)
                 tracked.retained_by_worker[target] = retained
-                self._send(tracked, target, retained, copy=newest.name, source=source)
+                self._send(tracked, target, retained, replicate=newest.name, source=source)
             else:
                 self._unreplicated.add(tracked.key)
         for address, last_sent in list(tracked.retained_by_worker.items()):
@@ -286,7 +286,12 @@ class CheckpointTracker:
     def _send(self, tracked: TrackedCheckpoints, worker: str, retained: Sequence[str], **fields: object) -> None:
         if worker in self._scheduler.workers:
             tracked.sequence += 1
-            message = {"key": tracked.key, "task": tracked.token, "keep": list(retained), "order": tracked.sequence}
+            message = {
+                "key": tracked.key,
+                "token": tracked.token,
+                "retain": list(retained),
+                "sequence": tracked.sequence,
+            }
             self._scheduler.worker_send(worker, {"op": CHECKPOINT_OP, **message, **fields})
 
     def discard(self, key: Key) -> None:
@@ -299,7 +304,7 @@ class CheckpointTracker:
             # The workers that wrote them have left, but any worker can delete from a shared store.
             holders = {ws.address for ws in self._scheduler.running if EXTENSION in ws.metrics}
         for address in sorted(holders)[: 1 if tracked.shared else None]:
-            self._send(tracked, address, (), order=FINAL_SEQUENCE_NUMBER)
+            self._send(tracked, address, (), sequence=FINAL_SEQUENCE_NUMBER)
 
     def record_interruption(self, key: Key) -> None:
         """Record the time at which a task failed before a retry."""

@@ -88,7 +88,7 @@ def uses_deferred_modules() -> bool:
 
 
 def main() -> None:
-    """Run the fork server. Arguments: the control socket's descriptor, the worker's PID, optional `Confinement` JSON."""
+    """Run the fork server. Arguments: the control socket's FD, the worker's PID, optional `Confinement` JSON."""
     # Request SIGCONT instead of SIGKILL, so that even a suspended server cleans up after the worker dies.
     die_with_parent(int(sys.argv[2]), signal.SIGCONT)
     become_subreaper()

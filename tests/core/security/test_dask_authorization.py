@@ -38,7 +38,7 @@ from computemesh.security.dask_authorization import may_open, may_stream
         ("worker", Role.ADMIN, "mesh_checkpoint_chunk", False),
         ("scheduler", Role.NODE, "mesh_checkpoints", True),
         ("scheduler", Role.USER, "mesh_checkpoints", False),
-        ("scheduler", Role.USER, "mesh_checkpoint_told", False),
+        ("scheduler", Role.USER, "mesh_checkpoint_status", False),
         ("scheduler", Role.NODE, None, False),
         ("worker", Role.USER, None, False),
     ],

@@ -340,8 +340,8 @@ async def test_lookup_limited_to_running_worker(cluster: Mesh):
     future = cluster.client.submit(sum_items, "task", 6, pure=False)
     runner, _ = await wait_for_replica(cluster, future, 6)
     for name, worker in cluster.workers.items():
-        answer = await worker.scheduler.mesh_checkpoints(worker=worker.address, key=future.key)
-        assert bool(answer) is (name == runner)
+        response = await worker.scheduler.mesh_checkpoints(worker=worker.address, key=future.key)
+        assert bool(response) is (name == runner)
     LATCHES["latch"].set()
     await future
 
