@@ -1,13 +1,14 @@
 # Each target calls bootstrap.py, which also works without make. Pass further arguments as ARGS="-k cancel".
 PYTHON ?= python3
 TIERS = test-e2e test-packaging test-browser test-netns test-criu test-chaos test-dask-newest
-COMMANDS = install demo test test-all test-components $(TIERS) benchmarks lock
+COMMANDS = install demo docs test test-all test-components $(TIERS) benchmarks lock
 
 .PHONY: help criu clean $(COMMANDS)
 
 help:
 	@echo "make install      Install into .venv"
 	@echo "make demo         Run a model search on three local nodes, and kill one of them"
+	@echo "make docs         Build the documentation into build/docs"
 	@echo "make test         Lint, check types and run the default tests (no root needed)"
 	@echo "make test-all     Also run every tier (installs system packages as root)"
 	@echo "make test-TIER    Run one tier: $(TIERS:test-%=%)"

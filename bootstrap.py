@@ -2,6 +2,7 @@
 
     python3 bootstrap.py install          install for a driver, a node or a notebook user
     python3 bootstrap.py demo             run the demo notebook on a local mesh
+    python3 bootstrap.py docs [ARGS]      build the documentation into build/docs; ARGS go to Sphinx
     python3 bootstrap.py test [ARGS]      lint, check types and run the default tests; ARGS go to pytest
     python3 bootstrap.py test-all         the same, followed by every tier
     python3 bootstrap.py test-TIER [ARGS] one tier: e2e, packaging, browser, netns, criu or chaos
@@ -335,6 +336,10 @@ def main(command="demo", *arguments):
         warm_up = [venv_python(), "-c", "import pandas, scipy.stats, computemesh.local_mesh, matplotlib.pyplot"]
         with subprocess.Popen(warm_up, cwd=ROOT, stderr=subprocess.DEVNULL):
             return run_python([os.path.join("notebooks", "demo.py")] + arguments)
+    if command == "docs":
+        install("docs", precompile=False)
+        options = ["--fail-on-warning", "--fresh-env", "--doctree-dir", "build/doctrees"]
+        return run_python(["-m", "sphinx", "docs", "build/docs"] + options + arguments)
     if command == "test":
         install("test")
         lint()
