@@ -46,7 +46,7 @@ class Mesh:
         self.scheduler, self.client, self.workers = cluster.scheduler, cluster.client, cluster.workers
         self.join = cluster.add_worker
 
-    def ran(self, futures: Any) -> dict[str, int]:
+    def count_results(self, futures: Any) -> dict[str, int]:
         """Count the results of `futures` by the node that holds them."""
         count: dict[str, int] = {}
         for future in futures:

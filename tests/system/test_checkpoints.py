@@ -172,7 +172,7 @@ def test_resume_after_node_failure(cluster: MeshHarness, client: Client, blocked
         lambda: [event for event in cluster.events("checkpoint-restored") if future.key in event["text"]],
         "the restore event",
     )
-    assert "goes on from its last checkpoint" in events[0]["text"]
+    assert "resumed from its last checkpoint" in events[0]["text"]
     assert client.run_on_scheduler(get_latest_checkpoint, future.key) == ("", [], 0)
     wait_for(lambda: client.run_on_scheduler(get_checkpoint_bytes) == 0, "the checkpoints to be deleted")
 

@@ -160,7 +160,7 @@ async def test_output_is_visible_only_to_owner(capfd):
 
         # Another user reuses the key.
         eve = cluster.client.submit(print, "eve's", key="print-1")
-        cluster.plugin.users._behind[cluster.client.id] = Peer(Role.USER, "eve", 2)
+        cluster.plugin.users._peers[cluster.client.id] = Peer(Role.USER, "eve", 2)
         await eve
         assert (await log("print-1", "ada"), await log("print-1", "eve")) == ("short\n", "eve's\n")
         assert await log("print-1", "") == "[desk, 1 of 2]\nshort\n[desk, 2 of 2]\neve's\n"

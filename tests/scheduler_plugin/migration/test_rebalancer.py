@@ -81,7 +81,7 @@ async def test_migrates_to_free_capacity(monkeypatch: pytest.MonkeyPatch):
         assert (driver.last_request().source, driver.last_request().target) == ("a", "b")
         driver.send_status("b", "arrived")
         assert await large == "large", "both tasks run concurrently"
-        assert cluster.ran([large]) == {"a": 1}
+        assert cluster.count_results([large]) == {"a": 1}
         (text,) = [text for kind, text, _ in driver.events if kind == "migration-completed"]
         assert "a waiting task needs the capacity on a" in text
         release_target.set()

@@ -118,7 +118,7 @@ async def test_annotation_overrides_function():
         with dask.annotate(mesh={"pool": "night"}):
             future = cluster.client.submit(in_pool, 1)
         assert await future == 2
-        assert cluster.ran([future]) == {"desk": 1}
+        assert cluster.count_results([future]) == {"desk": 1}
 
 
 async def test_invalid_options_fail_only_their_task():
@@ -254,7 +254,7 @@ async def test_unschedulable_until_node_joins():
         cluster.plugin.set_nodes([node("lab", gpus=(16,)), node("big", gpus=(24, 24))])
         await cluster.join("big")
         assert await cluster.client.gather(futures) == [0, 2, 4]
-        assert cluster.ran(futures) == {"big": 3}
+        assert cluster.count_results(futures) == {"big": 3}
         assert not cluster.plugin.diagnostics.queries.tasks()["unschedulable"]
 
 
@@ -292,7 +292,7 @@ async def test_loose_restrictions_keep_requirements():
         with dask.annotate(mesh={"gpu": 1}):
             future = cluster.client.submit(double, 1, workers=["desk"], allow_other_workers=True)
         assert await future == 2
-        assert cluster.ran([future]) == {"lab": 1}
+        assert cluster.count_results([future]) == {"lab": 1}
 
 
 async def test_worker_removal_frees_reservations():

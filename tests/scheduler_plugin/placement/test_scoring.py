@@ -26,7 +26,7 @@ async def test_single_task_prefers_best_node():
         for number in range(6):
             future = cluster.client.submit(double, number)
             await future
-            assert cluster.ran([future]) == {"good": 1}
+            assert cluster.count_results([future]) == {"good": 1}
 
 
 async def test_free_threads_outweigh_score(saturation):
@@ -55,7 +55,7 @@ async def test_locality_outweighs_score():
         await data
         dependent = cluster.client.submit(len, data)
         assert await dependent == 50_000_000
-        assert cluster.ran([dependent]) == {"poor": 1}
+        assert cluster.count_results([dependent]) == {"poor": 1}
 
 
 async def test_score_breaks_locality_tie():
@@ -65,7 +65,7 @@ async def test_score_breaks_locality_tie():
         for number in range(4):
             future = cluster.client.submit(double, data, number, pure=False)
             await future
-            assert cluster.ran([future]) == {"good": 1}
+            assert cluster.count_results([future]) == {"good": 1}
 
 
 async def test_fast_node_steals_work():
@@ -121,7 +121,7 @@ async def test_stealing_respects_requirements():
         await cluster.client.gather(futures)
         assert reservation_count >= 9
         assert not cluster.plugin.placement.constraints.has_reservations()
-        assert set(cluster.ran(futures)) == {"lab", "late"}
+        assert set(cluster.count_results(futures)) == {"lab", "late"}
 
 
 async def test_replicas_prefer_better_nodes():

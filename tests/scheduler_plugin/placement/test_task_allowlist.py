@@ -58,14 +58,14 @@ async def test_plain_tasks_avoid_restricted_node(saturation):
     async with mesh("restricted", "open", nodes=nodes, distributed__scheduler__worker_saturation=saturation) as cluster:
         plain = cluster.client.map(increment, range(40))
         await cluster.client.gather(plain)
-        assert set(cluster.ran(plain)) == {"open"}
+        assert set(cluster.count_results(plain)) == {"open"}
         # A task with dependencies is placed by data locality.
         total = cluster.client.submit(sum, plain)
         assert await total == sum(range(1, 41))
         with dask.annotate(mesh={"pool": "night"}):
             pool_futures = cluster.client.map(increment, range(100, 110), pure=False)
         await cluster.client.gather(pool_futures)
-        assert set(cluster.ran(pool_futures)) == {"restricted"}
+        assert set(cluster.count_results(pool_futures)) == {"restricted"}
 
 
 async def test_user_allowlist():
@@ -83,7 +83,7 @@ async def test_user_allowlist():
             release.set()
             assert await cluster.client.gather(ada_futures) == list(range(8))
             assert await other.gather(eve_futures) == list(range(100, 108))
-            assert set(cluster.ran(eve_futures)) == {"open"}
+            assert set(cluster.count_results(eve_futures)) == {"open"}
 
 
 async def test_adding_user_starts_waiting_tasks():
@@ -134,7 +134,7 @@ async def test_new_allowlist_moves_queued_tasks():
         await async_wait_for(lambda: len(ws.processing) <= 2)
         release.set()
         assert await cluster.client.gather(futures) == list(range(10))
-        assert cluster.ran(futures)["open"] >= 8
+        assert cluster.count_results(futures)["open"] >= 8
 
 
 async def test_unregister_discards_allowlists():

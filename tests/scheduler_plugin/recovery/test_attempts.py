@@ -59,7 +59,7 @@ async def test_first_replica_wins():
         other = "b" if primary == "a" else "a"
         latches[other].set()
         assert await future == other, "the duplicate finished first"
-        assert cluster.ran([future]) == {other: 1}
+        assert cluster.count_results([future]) == {other: 1}
         assert cluster.plugin.recovery.duplicates.by_key == {}
         slow = cluster.plugin.registry.get_by_name(primary)
         assert slow.duplicate_slots == 1, "a cancelled thread keeps its slot until it ends"
@@ -220,7 +220,7 @@ async def test_quorum_keeps_matching_results():
         future = await submit_with_options(cluster, return_value, [1, 2.5, "x"], quorum=2)
         assert await future == [1, 2.5, "x"]
         assert RUNS == {"a": 1, "b": 1}
-        await async_wait_for(lambda: cluster.ran([future]) == {"a": 1, "b": 1})
+        await async_wait_for(lambda: cluster.count_results([future]) == {"a": 1, "b": 1})
 
 
 async def test_quorum_reports_mismatch():

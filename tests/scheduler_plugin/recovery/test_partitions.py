@@ -25,7 +25,7 @@ async def test_unreachable_dependency_moves_task(monkeypatch):
         # Prefer the worker that cannot fetch the dependency.
         future = cluster.client.submit(double, data, workers=["laptop"], allow_other_workers=True)
         assert await future == 42
-        assert cluster.ran([future]) == {"desk": 1}
+        assert cluster.count_results([future]) == {"desk": 1}
 
 
 async def test_late_dependency_does_not_move_task(monkeypatch):

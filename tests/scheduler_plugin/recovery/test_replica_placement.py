@@ -15,6 +15,6 @@ async def test_shared_inputs_are_not_dropped():
             shared = cluster.client.submit(list, range(5), pure=False)
         plain = cluster.client.submit(list, range(5), pure=False)
         await cluster.client.replicate([shared, plain])
-        await async_wait_for(lambda: cluster.ran([plain]) != {"a": 1, "b": 1})
+        await async_wait_for(lambda: cluster.count_results([plain]) != {"a": 1, "b": 1})
         cluster.scheduler.extensions["amm"].run_once()
-        assert cluster.ran([shared]) == {"a": 1, "b": 1}
+        assert cluster.count_results([shared]) == {"a": 1, "b": 1}

@@ -126,7 +126,7 @@ async def test_unschedulable_node_does_not_steal():
         assert not cluster.scheduler.extensions["stealing"].in_flight
         release.set()
         await cluster.client.gather(futures)
-        assert cluster.ran(futures) == {"desk": 30}
+        assert cluster.count_results(futures) == {"desk": 30}
 
 
 async def test_unschedulable_node_gets_no_replicas():
@@ -136,7 +136,7 @@ async def test_unschedulable_node_gets_no_replicas():
         await cluster.client.rebalance()
         await cluster.client.rebalance(list(futures.values()), workers=[w.address for w in cluster.workers.values()])
         assert not cluster.workers["laptop"].data
-        assert set(cluster.ran(futures.values())) <= {"desk", "lab"}
+        assert set(cluster.count_results(futures.values())) <= {"desk", "lab"}
 
 
 @pytest.mark.parametrize("stealing", [True, False])
@@ -155,4 +155,4 @@ async def test_queued_tasks_move_when_owner_returns(stealing):
         await async_wait_for(lambda: len(laptop.processing) == 1)
         release.set()
         assert await cluster.client.gather(futures) == list(range(10))
-        assert cluster.ran(futures) == {"desk": 9, "laptop": 1}
+        assert cluster.count_results(futures) == {"desk": 9, "laptop": 1}

@@ -124,7 +124,7 @@ async def test_suspended_queue_is_rescheduled():
         cluster.plugin.set_nodes((node("laptop", harvest=HarvestState.SUSPENDED), node("desk")))
         await cluster.join("desk")
         assert await cluster.client.gather([*queued, single]) == [1, 2, 3, 4, 5, 6]
-        assert cluster.ran(queued) == {"desk": 5}
+        assert cluster.count_results(queued) == {"desk": 5}
         assert cluster.state(running) == "processing"
         release.set()
         assert await running == 5

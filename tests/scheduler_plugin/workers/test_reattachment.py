@@ -54,7 +54,7 @@ async def test_reattach_as_duplicate():
         await async_wait_for(lambda: task.key in cluster.plugin.recovery.duplicates.by_key)
         first.set()
         assert await task == 5
-        assert cluster.ran([task]) == {"laptop": 1}
+        assert cluster.count_results([task]) == {"laptop": 1}
         (failure,) = cluster.plugin.recovery.failures.newest(5)
         assert (failure["recovery_node"], failure["seconds"]) == ("laptop", 0.0)
         second.set()
@@ -139,4 +139,4 @@ async def test_unstoppable_task_rejects_worker():
             await reconnect_laptop(cluster, [])
         first.set()
         assert await cluster.client.gather([exclusive, duplicable]) == [5, 6]
-        assert cluster.ran([exclusive, duplicable]) == {"desk": 2}
+        assert cluster.count_results([exclusive, duplicable]) == {"desk": 2}
