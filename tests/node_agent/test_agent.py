@@ -421,7 +421,7 @@ async def test_lower_priority_disabled(mesh: Mesh) -> None:
         (["{driver}", "--token", "a.b"], "--token needs --ca"),
         (["{driver}", "--token", "a.b", "--ca", "{pin}"], "The token is unknown, used or expired"),
         (["{driver}", "--token", "a.b", "--ca", "sha256:" + 64 * "0"], "does not match --ca"),
-        (["{driver}", "--token", "a.b", "--ca", "md5:1"], "--ca 'md5:1' is not usable"),
+        (["{driver}", "--token", "a.b", "--ca", "md5:1"], "Invalid --ca 'md5:1'"),
         (["127.0.0.1:1", "--token", "a.b", "--ca", "{pin}"], "Connection refused by 127.0.0.1:1"),
         (["--cpu", "300%"], "Invalid --cpu '300%'"),
         (["--cpu", "half"], "Invalid --cpu 'half'"),
