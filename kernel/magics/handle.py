@@ -7,7 +7,7 @@ import uuid
 import weakref
 from collections.abc import Callable, Mapping, Sequence
 from html import escape
-from typing import Any
+from typing import Any, TypeGuard
 
 from computemesh.exceptions import TaskInterruptedError
 from computemesh.kernel.client.jobs import Job, next_job_number
@@ -261,6 +261,6 @@ def list_cell_jobs() -> list[MeshJob]:
     return [job for _, job in sorted({**dict(_jobs), **_running}.items())]
 
 
-def is_job(value: object) -> bool:
+def is_job(value: object) -> TypeGuard[MeshJob | Job]:
     """Return whether `value` is a `MeshJob` or a `Job`."""
     return isinstance(value, MeshJob | Job)

@@ -1,4 +1,4 @@
-"""A real Dask cluster of two worker processes, and a real IPython shell to type cells into."""
+"""Dask clusters with two worker processes, and an IPython shell."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from computemesh.testing.waiting import DEFAULT_TIMEOUT
 
 @dataclass(frozen=True)
 class CellResult:
-    """What one cell came to."""
+    """The result and output of a cell."""
 
     result: Any
     error: BaseException | None
@@ -38,7 +38,7 @@ class CellResult:
 
 
 class Notebook:
-    """Cells typed into IPython, in this process."""
+    """Runs cells in an in-process IPython shell."""
 
     def __init__(self, shell: InteractiveShell) -> None:
         self.shell = shell
@@ -49,15 +49,15 @@ class Notebook:
 
     def cell(self, text: str) -> CellResult:
         with capture_output() as captured:
-            found = self.shell.run_cell(text, store_history=True)
-        error = found.error_before_exec or found.error_in_exec
+            execution = self.shell.run_cell(text, store_history=True)
+        error = execution.error_before_exec or execution.error_in_exec
         shown = [output.data for output in captured.outputs]
-        return CellResult(found.result, error, captured.stdout, captured.stderr, shown)
+        return CellResult(execution.result, error, captured.stdout, captured.stderr, shown)
 
     def value(self, text: str) -> Any:
-        ran = self.cell(text)
-        assert ran.error is None, f"{ran.error!r}\n{ran.out}\n{ran.err}"
-        return ran.result
+        cell = self.cell(text)
+        assert cell.error is None, f"{cell.error!r}\n{cell.out}\n{cell.err}"
+        return cell.result
 
     def running(self) -> int:
         """Return how many runs of the latest ``%%mesh`` cell the notebook shows as running."""
@@ -92,7 +92,7 @@ def load_tolerant_config() -> Iterator[None]:
 
 
 @pytest.fixture(autouse=True)
-def no_home(tmp_path, monkeypatch):
+def isolated_home(tmp_path, monkeypatch):
     monkeypatch.setenv("COMPUTEMESH_HOME", str(tmp_path / "home"))
     yield
     connection.disconnect()
@@ -100,8 +100,8 @@ def no_home(tmp_path, monkeypatch):
 
 @pytest.fixture(scope="session")
 def session_cluster() -> Iterator[LocalCluster]:
-    with process_cluster(2) as made:
-        yield made
+    with process_cluster(2) as cluster:
+        yield cluster
 
 
 @pytest.fixture(scope="module")
@@ -114,7 +114,7 @@ def cluster(session_cluster) -> LocalCluster:
 
 @pytest.fixture
 def shell() -> Iterator[InteractiveShell]:
-    # Its history in a file would be written, and waited for, twice a test.
+    # A history file would add two blocking writes to each test.
     shell = InteractiveShell.instance(config=Config({"HistoryManager": {"hist_file": ":memory:"}}))
     _reset(shell)
     load_ipython_extension(shell)
@@ -125,34 +125,34 @@ def shell() -> Iterator[InteractiveShell]:
 
 def _reset(shell: InteractiveShell) -> None:
     shell.reset(new_session=True)
-    # The shell's namespace is this process's `__main__`, which starting a worker process asks for its specification.
+    # The shell's namespace is `__main__`, whose `__spec__` multiprocessing reads when it starts a worker.
     shell.user_ns["__spec__"] = None
 
 
 @pytest.fixture
 def local(shell) -> Notebook:
-    """A notebook that knows no mesh."""
+    """A notebook without a mesh."""
     return Notebook(shell)
 
 
 @pytest.fixture
 def mesh(cluster) -> Iterator[connection.Mesh]:
-    with connection.connect(cluster.scheduler_address) as made:
+    with connection.connect(cluster.scheduler_address) as mesh:
         # An earlier test may have killed a worker.
         wait_for(lambda: len(cluster.scheduler.running) == 2, "two workers")
-        yield made
+        yield mesh
 
 
 @pytest.fixture
 def mesh_with_plugin(plugin_cluster) -> Iterator[connection.Mesh]:
     """A connection to the cluster whose scheduler has the mesh's plugin."""
-    with connection.connect(plugin_cluster.scheduler_address) as made:
+    with connection.connect(plugin_cluster.scheduler_address) as mesh:
         # An earlier test may have killed a worker.
         wait_for(
-            lambda: sum("process" in node["executors"] for node in made.call_plugin("mesh_nodes")) == 2,
-            "two workers with capsules",
+            lambda: sum("process" in node["executors"] for node in mesh.call_plugin("mesh_nodes")) == 2,
+            "two workers with the process executor",
         )
-        yield made
+        yield mesh
 
 
 @pytest.fixture
@@ -163,17 +163,17 @@ def notebook(shell, mesh) -> Notebook:
 
 @pytest.fixture(scope="session")
 def plugin_cluster() -> Iterator[LocalCluster]:
-    """Two workers that run cells in capsules, and the mesh's plugin in the scheduler, as on a real mesh."""
+    """Two workers with the process executor, and a scheduler with the plugin."""
     from computemesh.node_agent.executors.process.plugin import ProcessExecutorPlugin
     from computemesh.scheduler_plugin import MeshPlugin
 
-    with process_cluster(2, 2, plugins=[MeshPlugin(monitor_workers=False), ProcessExecutorPlugin(1)]) as made:
-        yield made
+    with process_cluster(2, 2, plugins=[MeshPlugin(monitor_workers=False), ProcessExecutorPlugin(1)]) as cluster:
+        yield cluster
 
 
 @pytest.fixture
 def process_notebook(shell, mesh_with_plugin) -> Notebook:
-    """A notebook whose cells run in capsules."""
+    """A notebook whose cells run on the process executor."""
     return Notebook(shell)
 
 
@@ -188,7 +188,7 @@ def interrupt_when() -> Iterator[Callable[[Callable[[], object]], None]]:
         if not finished.is_set():
             signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
 
-    # Hypothesis watches the collector in a callback, in which Python swallows an interrupt.
+    # Hypothesis installs a GC callback, and Python ignores interrupts raised in such callbacks.
     callbacks = gc.callbacks[:]
     gc.callbacks.clear()
     with ThreadPoolExecutor() as pool:

@@ -1,4 +1,4 @@
-"""A real ipykernel runs cells on a real cluster: rich output, live order, interrupt, two notebooks at once."""
+"""The cell magic in a real ipykernel."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ REPOSITORY = Path(__file__).parents[2]
 
 
 class Kernel:
-    """A kernel with its messages collected by kind."""
+    """Runs code in a kernel and collects its IOPub messages."""
 
     def __init__(self, manager: KernelManager, client: Any) -> None:
         self.manager, self.client = manager, client
@@ -33,7 +33,7 @@ class Kernel:
         while True:
             message = self.client.get_iopub_msg(timeout=DEFAULT_TIMEOUT)
             if message["parent_header"].get("msg_id") != parent:
-                # Output under another cell than the one that made it is what must never happen.
+                # Output must never be attributed to another cell.
                 assert message["msg_type"] in {"status", "execute_input", "comm_open", "iopub_welcome"}
                 continue
             yield message
@@ -55,34 +55,34 @@ class Kernel:
 
 @pytest.fixture(scope="module")
 def kernel(cluster) -> Iterator[Kernel]:
-    made = started(cluster)
-    yield made
-    stop(made)
+    kernel = start_kernel(cluster)
+    yield kernel
+    stop_kernel(kernel)
 
 
 @pytest.fixture
-def own_kernel(cluster) -> Iterator[Kernel]:
+def fresh_kernel(cluster) -> Iterator[Kernel]:
     """A kernel for a test that leaves a display updating."""
-    made = started(cluster)
-    yield made
-    stop(made)
+    kernel = start_kernel(cluster)
+    yield kernel
+    stop_kernel(kernel)
 
 
-def started(cluster) -> Kernel:
+def start_kernel(cluster) -> Kernel:
     kernel = Kernel(*start_new_kernel(kernel_name="python3"))
-    ran = kernel.run(
+    messages = kernel.run(
         f"import time\n%load_ext computemesh\nimport computemesh as mesh\nmesh.connect({cluster.scheduler_address!r})"
     )
-    assert not [message for message in ran if message["msg_type"] == "error"], ran
+    assert not [message for message in messages if message["msg_type"] == "error"], messages
     return kernel
 
 
-def stop(kernel: Kernel) -> None:
+def stop_kernel(kernel: Kernel) -> None:
     kernel.client.stop_channels()
     kernel.manager.shutdown_kernel(now=True)
 
 
-def text_of(messages: list[dict[str, Any]], stream: str = "stdout") -> str:
+def get_stream_text(messages: list[dict[str, Any]], stream: str = "stdout") -> str:
     return "".join(
         message["content"]["text"]
         for message in messages
@@ -90,7 +90,7 @@ def text_of(messages: list[dict[str, Any]], stream: str = "stdout") -> str:
     )
 
 
-def shown(messages: list[dict[str, Any]], mime: str) -> list[str]:
+def get_display_data(messages: list[dict[str, Any]], mime: str) -> list[str]:
     kinds = {"display_data", "execute_result", "update_display_data"}
     return [
         message["content"]["data"][mime]
@@ -99,26 +99,26 @@ def shown(messages: list[dict[str, Any]], mime: str) -> list[str]:
     ]
 
 
-def test_figures_and_rich_output_arrive_as_mime_bundles(kernel):
-    ran = kernel.run(
+def test_rich_output(kernel):
+    messages = kernel.run(
         "%%mesh\nimport matplotlib.pyplot as plt\nimport pandas as pd\nplt.plot([1, 2])\n"
         "display(pd.DataFrame({'a': [1]}))\npd.DataFrame({'b': [2]})"
     )
-    assert len(shown(ran, "image/png")) == 1
-    assert [("<th>a</th>" in html, "<th>b</th>" in html) for html in shown(ran, "text/html")] == [
+    assert len(get_display_data(messages, "image/png")) == 1
+    assert [("<th>a</th>" in html, "<th>b</th>" in html) for html in get_display_data(messages, "text/html")] == [
         (True, False),
         (False, True),
     ]
 
 
-def test_a_display_can_be_updated(kernel):
-    ran = kernel.run("%%mesh\nh = display('first', display_id=True)\nh.update('second')")
-    updates = [message for message in ran if message["msg_type"] == "update_display_data"]
+def test_display_update(kernel):
+    messages = kernel.run("%%mesh\nh = display('first', display_id=True)\nh.update('second')")
+    updates = [message for message in messages if message["msg_type"] == "update_display_data"]
     assert [update["content"]["data"]["text/plain"] for update in updates] == ["'second'"]
 
 
-def test_a_future_and_the_nodes_follow_what_they_show_in_plain_html(own_kernel, gate):
-    kernel = own_kernel
+def test_live_future_and_node_displays(fresh_kernel, gate):
+    kernel = fresh_kernel
     parent = kernel.start(
         f"def slow(): exec({blocked_on(gate)!r})\n"
         "slow.__name__ = '<img src=x>'\ndisplay(mesh.nodes())\nmesh.submit(slow)"
@@ -132,74 +132,74 @@ def test_a_future_and_the_nodes_follow_what_they_show_in_plain_html(own_kernel, 
     updates = (
         message["content"] for message in kernel.messages(parent) if message["msg_type"] == "update_display_data"
     )
-    ended = next(update for update in updates if update["transient"] == future["transient"])
-    assert "finished" in ended["data"]["text/html"]
-    assert "<img" not in ended["data"]["text/html"] + future["data"]["text/html"]
+    final = next(update for update in updates if update["transient"] == future["transient"])
+    assert "finished" in final["data"]["text/html"]
+    assert "<img" not in final["data"]["text/html"] + future["data"]["text/html"]
 
 
 def test_output_is_live(kernel, gate):
     code = f"%%mesh\nprint('early', flush=True)\n{blocked_on(gate)}\nprint('late')"
-    ran = kernel.run_gated(code, gate, lambda ran: "early" in text_of(ran))
-    assert text_of(ran) == "early\nlate\n"
+    messages = kernel.run_gated(code, gate, lambda messages: "early" in get_stream_text(messages))
+    assert get_stream_text(messages) == "early\nlate\n"
 
 
-def test_a_widget_made_on_a_node_is_seen_and_follows_it(kernel):
-    ran = kernel.run(
+def test_remote_widget_updates(kernel):
+    messages = kernel.run(
         "%%mesh\nimport ipywidgets\nbar = ipywidgets.IntProgress(max=2000)\ndisplay(bar)\n"
         "for n in range(2001): bar.value = n"
     )
-    (view,) = shown(ran, "application/vnd.jupyter.widget-view+json")
-    said = [message for message in ran if message["content"].get("comm_id") == view["model_id"]]
-    assert said[0]["msg_type"] == "comm_open"
-    assert said[0]["content"]["data"]["state"]["_model_name"] == "IntProgressModel"
-    values = [message["content"]["data"]["state"]["value"] for message in said[1:]]
+    (view,) = get_display_data(messages, "application/vnd.jupyter.widget-view+json")
+    comm_messages = [message for message in messages if message["content"].get("comm_id") == view["model_id"]]
+    assert comm_messages[0]["msg_type"] == "comm_open"
+    assert comm_messages[0]["content"]["data"]["state"]["_model_name"] == "IntProgressModel"
+    values = [message["content"]["data"]["state"]["value"] for message in comm_messages[1:]]
     assert values == sorted(values)
     assert values[-1] == 2000
-    assert len(values) < 100, "of what follows each other quickly the newest is enough"
+    assert len(values) < 100, "rapid updates are coalesced"
 
 
-def test_progress_is_an_updated_display(kernel, gate):
-    ran = kernel.run_gated(
+def test_progress_display(kernel, gate):
+    messages = kernel.run_gated(
         f"%%mesh --progress-after 0.2 for i in range(4)\n{blocked_on(gate)}",
         gate,
-        lambda ran: "running on worker" in "".join(shown(ran, "text/plain")),
+        lambda messages: "running on worker" in "".join(get_display_data(messages, "text/plain")),
     )
-    texts = shown(ran, "text/plain")
+    texts = get_display_data(messages, "text/plain")
     assert any("of 4 done" in text and "running on worker" in text for text in texts)
     assert "4 runs in" in texts[-1]
-    assert "<progress" in shown(ran, "text/html")[0]
+    assert "<progress" in get_display_data(messages, "text/html")[0]
 
 
-def test_interrupt_stops_the_cell_and_the_notebook_goes_on(kernel):
+def test_interrupt_keeps_kernel_usable(kernel):
     parent = kernel.start(
         "%%mesh for i in range(5)\nprint('begun', flush=True)\nfor _ in range(3000): time.sleep(0.01)"
     )
-    ran = []
+    messages = []
     for message in kernel.messages(parent):
-        begun = "begun" in text_of(ran)
-        ran.append(message)
-        if not begun and "begun" in text_of(ran):
+        has_started = "begun" in get_stream_text(messages)
+        messages.append(message)
+        if not has_started and "begun" in get_stream_text(messages):
             kernel.manager.interrupt_kernel()
-    errors = [message["content"] for message in ran if message["msg_type"] == "error"]
+    errors = [message["content"] for message in messages if message["msg_type"] == "error"]
     assert [error["ename"] for error in errors] == ["KeyboardInterrupt"]
-    assert len(errors[0]["traceback"]) == 1, "none of our own frames"
-    said = text_of(ran, "stderr") + "".join(shown(ran, "text/plain"))
-    assert "Interrupted:" in said
-    assert shown(kernel.run("%%mesh\n6 * 7"), "text/plain") == ["42"]
+    assert len(errors[0]["traceback"]) == 1, "internal frames are hidden"
+    output = get_stream_text(messages, "stderr") + "".join(get_display_data(messages, "text/plain"))
+    assert "Interrupted:" in output
+    assert get_display_data(kernel.run("%%mesh\n6 * 7"), "text/plain") == ["42"]
 
 
-def test_a_remote_error_shows_the_cells_line(kernel):
-    ran = kernel.run("%%mesh\nvalues = {}\nvalues['missing']")
-    (error,) = [message["content"] for message in ran if message["msg_type"] == "error"]
+def test_remote_traceback_shows_cell(kernel):
+    messages = kernel.run("%%mesh\nvalues = {}\nvalues['missing']")
+    (error,) = [message["content"] for message in messages if message["msg_type"] == "error"]
     assert error["ename"] == "KeyError"
     text = "\n".join(error["traceback"])
     assert "----> 3 values['missing']" in text
-    (count,) = [message["content"]["execution_count"] for message in ran if message["msg_type"] == "execute_input"]
+    (count,) = [message["content"]["execution_count"] for message in messages if message["msg_type"] == "execute_input"]
     assert f"Cell In[{count}], line 3" in text
 
 
-def test_two_notebooks_at_once_do_not_mix_their_output(cluster, kernel):
-    kernels = [kernel, started(cluster)]
+def test_concurrent_notebooks_are_isolated(cluster, kernel):
+    kernels = [kernel, start_kernel(cluster)]
     try:
         parents = [
             kernel.start(
@@ -207,15 +207,15 @@ def test_two_notebooks_at_once_do_not_mix_their_output(cluster, kernel):
             )
             for number, kernel in enumerate(kernels)
         ]
-        for number, (each, parent) in enumerate(zip(kernels, parents, strict=True)):
-            text = text_of(list(each.messages(parent)))
+        for number, (instance, parent) in enumerate(zip(kernels, parents, strict=True)):
+            text = get_stream_text(list(instance.messages(parent)))
             assert text.count(f"book {number}") == 20
             assert f"book {1 - number}" not in text
     finally:
-        stop(kernels[1])
+        stop_kernel(kernels[1])
 
 
-def test_the_quickstart_runs_without_a_mesh_and_on_one(cluster, tmp_path, monkeypatch):
+def test_quickstart_with_and_without_mesh(cluster, tmp_path, monkeypatch):
     path = REPOSITORY / "notebooks" / "quickstart.ipynb"
     for address in ("", cluster.scheduler_address):
         notebook = nbformat.read(path, as_version=4)
@@ -231,32 +231,32 @@ def test_the_quickstart_runs_without_a_mesh_and_on_one(cluster, tmp_path, monkey
         assert by_tag["delayed"].outputs[-1]["data"]["text/plain"] == "285"
 
 
-def test_the_kernelspec_starts_this_python(tmp_path, monkeypatch):
+def test_kernelspec_uses_this_python(tmp_path, monkeypatch):
     monkeypatch.setenv("JUPYTER_DATA_DIR", str(tmp_path))
-    folder = install_kernelspec(user=True)
-    assert folder == tmp_path / "kernels" / "computemesh"
+    directory = install_kernelspec(user=True)
+    assert directory == tmp_path / "kernels" / "computemesh"
     kernel = Kernel(*start_new_kernel(kernel_name="computemesh"))
     try:
-        ran = kernel.run("import sys\nprint(sys.executable)")
-        assert Path(text_of(ran).strip()).samefile(sys.executable)
-        assert "42" in shown(kernel.run("%%mesh\n42"), "text/plain")
+        messages = kernel.run("import sys\nprint(sys.executable)")
+        assert Path(get_stream_text(messages).strip()).samefile(sys.executable)
+        assert "42" in get_display_data(kernel.run("%%mesh\n42"), "text/plain")
     finally:
-        stop(kernel)
+        stop_kernel(kernel)
 
 
-def test_its_messages_are_encrypted_where_jupyter_asks_for_it(tmp_path, monkeypatch):
+def test_transport_encryption(tmp_path, monkeypatch):
     monkeypatch.setenv("JUPYTER_DATA_DIR", str(tmp_path))
     install_kernelspec(user=True)
     kernel = Kernel(*start_new_kernel(kernel_name="computemesh", transport_encryption="required"))
     try:
-        assert kernel.client.curve_publickey, "there is no key to encrypt with"
-        assert "42" in shown(kernel.run("%%mesh\n42"), "text/plain")
+        assert kernel.client.curve_publickey, "the connection has no encryption key"
+        assert "42" in get_display_data(kernel.run("%%mesh\n42"), "text/plain")
     finally:
-        stop(kernel)
+        stop_kernel(kernel)
 
 
-def test_the_shipped_kernelspec_is_the_installed_one():
+def test_packaged_kernelspec_matches():
     import json
 
-    shipped = json.loads((REPOSITORY / "kernel" / "kernelspec" / "kernel.json").read_text())
-    assert shipped == build_kernelspec("python")
+    packaged = json.loads((REPOSITORY / "kernel" / "kernelspec" / "kernel.json").read_text())
+    assert packaged == build_kernelspec("python")

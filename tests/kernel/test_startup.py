@@ -1,9 +1,9 @@
-"""A kernel that loads the extension waits for nothing that its first cell may not need."""
+"""Loading the extension must not slow down kernel startup."""
 
 import subprocess
 import sys
 
-LOADED = """
+LOAD_EXTENSION = """
 import sys
 from IPython.core.interactiveshell import InteractiveShell
 import computemesh
@@ -13,29 +13,29 @@ computemesh.load_ipython_extension(shell)
 """
 
 
-def ran(code: str) -> str:
-    done = subprocess.run(
-        [sys.executable, "-c", LOADED + code], capture_output=True, text=True, timeout=60, check=False
+def run_with_extension(code: str) -> str:
+    process = subprocess.run(
+        [sys.executable, "-c", LOAD_EXTENSION + code], capture_output=True, text=True, timeout=60, check=False
     )
-    assert done.returncode == 0, done.stderr
-    return done.stdout.strip()
+    assert process.returncode == 0, process.stderr
+    return process.stdout.strip()
 
 
-def test_loading_the_extension_imports_neither_dask_nor_the_client():
-    assert ran("print(sorted({'dask', 'distributed', 'numpy', 'tlz'} & set(sys.modules)))") == "[]"
+def test_load_does_not_import_dask():
+    assert run_with_extension("print(sorted({'dask', 'distributed', 'numpy', 'tlz'} & set(sys.modules)))") == "[]"
 
 
-def test_dask_computes_on_the_mesh_from_its_import_on():
+def test_dask_imported_after_load():
     code = """
 import importlib.util, importlib.resources
 import dask.array
 print(type(dask.config.get("scheduler")).__name__)
 print(type(dask.__spec__.loader).__name__, type(dask.__loader__).__name__, importlib.resources.files("dask").is_dir())
 """
-    assert ran(code).splitlines() == ["LazyMeshClient", "SourceFileLoader SourceFileLoader True"]
+    assert run_with_extension(code).splitlines() == ["LazyMeshClient", "SourceFileLoader SourceFileLoader True"]
 
 
-def test_dask_that_is_there_already_computes_on_the_mesh_at_once():
+def test_dask_imported_before_load():
     code = """
 computemesh.unload_ipython_extension(shell)
 import dask
@@ -43,7 +43,7 @@ print(dask.config.get("scheduler", None))
 computemesh.load_ipython_extension(shell)
 print(type(dask.config.get("scheduler")).__name__)
 """
-    assert ran(code).splitlines() == ["None", "LazyMeshClient"]
+    assert run_with_extension(code).splitlines() == ["None", "LazyMeshClient"]
 
 
 def test_unload_cancels_import_hook():
@@ -52,10 +52,10 @@ computemesh.unload_ipython_extension(shell)
 import dask
 print(dask.config.get("scheduler", None))
 """
-    assert ran(code) == "None"
+    assert run_with_extension(code) == "None"
 
 
-def test_a_module_that_cannot_be_imported_fails_as_ever():
+def test_hook_preserves_import_error():
     code = """
 from computemesh.utils.import_hooks import when_imported
 when_imported("no_such_module_here", lambda: print("acted"))
@@ -64,11 +64,11 @@ try:
 except ModuleNotFoundError as error:
     print(error)
 """
-    assert ran(code) == "No module named 'no_such_module_here'"
+    assert run_with_extension(code) == "No module named 'no_such_module_here'"
 
 
-def test_loading_the_extension_asks_nobody_and_starts_nothing():
-    """Why a kernel starts as fast with the driver down: nothing is asked before the mesh is used."""
+def test_load_has_no_side_effects():
+    """Loading opens no connection, so an unreachable driver cannot delay it."""
     code = """
 seen = []
 watched = ("socket.connect", "socket.getaddrinfo", "subprocess.Popen", "os.fork", "_thread.start_new_thread")
@@ -84,6 +84,6 @@ except OSError:
     pass
 print("socket.connect" in seen)
 """
-    *_, quiet, heard = ran(code).splitlines()
-    assert quiet == "[]"
-    assert heard == "True"
+    *_, events, hook_works = run_with_extension(code).splitlines()
+    assert events == "[]"
+    assert hook_works == "True"

@@ -1,4 +1,4 @@
-"""A loop over `mesh.resume` comes to the same result wherever its node dies, however often, and does little twice."""
+"""Cooperative checkpoints under simulated node failures."""
 
 from __future__ import annotations
 
@@ -16,45 +16,45 @@ from computemesh.kernel.checkpoint.loop_tracker import MAX_INTERVAL, LoopTracker
 from computemesh.runtime import checkpoints
 
 
-class Died(BaseException):
-    """The node is gone; nothing of the task's may catch it."""
+class NodeFailure(BaseException):
+    """Simulates a node failure, which task code must not catch."""
 
 
-class Keeper:
-    """Keeps checkpoints as bytes, as a node does."""
+class MemoryBackend:
+    """Stores checkpoints in a list."""
 
     save_duration = 0.0
 
-    def __init__(self, kept: list[list[bytearray]]) -> None:
-        self.kept, self.told = kept, []
+    def __init__(self, saved: list[list[bytearray]]) -> None:
+        self.saved, self.reports = saved, []
         self.tracker = LoopTracker(self, clock=lambda: work.done * work.seconds)
-        self._newest = reversed(list(kept))
+        self._newest = reversed(list(saved))
 
     def load(self) -> Any:
         return next(self._newest, None)
 
     def save(self, parts: Any) -> None:
-        self.kept.append([bytearray(part) for part in parts])
+        self.saved.append([bytearray(part) for part in parts])
 
     def progress(self, done: float, total: float) -> None:
-        self.told.append((done, total))
+        self.reports.append((done, total))
 
     def note(self, text: str) -> None:
-        self.told.append(text)
+        self.reports.append(text)
 
 
 class Work:
-    """What the tasks below do: it can be counted, and the node dies in the middle of one."""
+    """Counts work steps, and simulates a failure at step `fail_at`."""
 
     def __init__(self) -> None:
-        self.done, self.dies = 0, 0
+        self.done, self.fail_at = 0, 0
         self.seconds = 60.0
-        """How long a piece takes; with a minute it is time to save after each."""
+        """Simulated duration of a step. At 60 seconds, a checkpoint is due after every step."""
 
     def __call__(self, value: Any = None) -> Any:
         self.done += 1
-        if self.done == self.dies:
-            raise Died
+        if self.done == self.fail_at:
+            raise NodeFailure
         return value
 
 
@@ -62,24 +62,24 @@ work = Work()
 
 
 @pytest.fixture(autouse=True)
-def _no_keeper_left() -> Iterator[None]:
+def reset_backend() -> Iterator[None]:
     work.__init__()
     yield
     checkpoints.install(None)
 
 
-def run(task: Callable[[], Any], *deaths: int) -> Any:
-    """Run `task` on nodes that die within the so-manieth piece of work each, then on one that lives."""
-    kept: list[list[bytearray]] = []
-    for dies in deaths:
-        work.dies = work.done + dies
-        checkpoints.install(Keeper(kept))
+def run(task: Callable[[], Any], *failures: int) -> Any:
+    """Fail one attempt of `task` after each number of steps, then let it finish."""
+    saved: list[list[bytearray]] = []
+    for fail_at in failures:
+        work.fail_at = work.done + fail_at
+        checkpoints.install(MemoryBackend(saved))
         try:
             return task()
-        except Died:
+        except NodeFailure:
             continue
-    work.dies = 0
-    checkpoints.install(Keeper(kept))
+    work.fail_at = 0
+    checkpoints.install(MemoryBackend(saved))
     return task()
 
 
@@ -90,23 +90,23 @@ def total():
     return total, i
 
 
-def growing():
-    found, seen, grid = [], {"found": 0}, np.zeros((4, 5))
+def aliased_containers():
+    results, seen, grid = [], {"found": 0}, np.zeros((4, 5))
     column = grid[:, 0]
     for name in mesh.resume(["a", "b", "c", "d", "e", "f"]):
-        found.append(work(name))
-        seen[name] = found
+        results.append(work(name))
+        seen[name] = results
         seen["found"] += 1
         grid[1] += 1
         length = column.sum()
-    return found, seen["a"] is found, seen["found"], grid.tolist(), length
+    return results, seen["a"] is results, seen["found"], grid.tolist(), length
 
 
 def two_loops():
     words = {}
     for i in mesh.resume(range(5)):
         words[i] = work(i)
-    words = list(words.items())  # would fail on what it has made itself
+    words = list(words.items())  # This line fails if it runs on its own result.
     seconds = []
     for pair in mesh.resume(words):
         seconds.append(work(pair[1]))
@@ -134,7 +134,7 @@ class Model:
             self.history.append(self.weights.sum())
 
     def fitted(self):
-        """What the caller has seen of it is what it sees after a new start."""
+        """Depends on `self` being restored in place."""
         self.fit(4)
         self.weights *= 2
         self.fit(4)
@@ -142,10 +142,10 @@ class Model:
 
 
 def model():
-    made = Model()
-    same = made
-    result = made.fitted()
-    return result, same.history is result[1]
+    instance = Model()
+    alias = instance
+    result = instance.fitted()
+    return result, alias.history is result[1]
 
 
 def closures():
@@ -161,28 +161,28 @@ def closures():
     return total, calls
 
 
-def left_early():
-    found = []
+def early_break():
+    results = []
     for i in mesh.resume(range(100)):
         if i == 3:
             break
-        found.append(work(i))
+        results.append(work(i))
     else:
-        raise AssertionError("the loop was to be left")
+        raise AssertionError("the loop must exit with break")
     for i in mesh.resume(range(3)):
-        found.append(work(i))
-    return found
+        results.append(work(i))
+    return results
 
 
 def random_walk():
     random.seed(1)
-    place = 0.0
+    position = 0.0
     for _ in mesh.resume(range(8)):
-        place += work(random.random())
-    return place
+        position += work(random.random())
+    return position
 
 
-def by_hand():
+def explicit_state():
     state = mesh.restore({"step": 0, "sum": 0})
     while state["step"] < 8:
         state["sum"] += work(state["step"])
@@ -191,108 +191,108 @@ def by_hand():
     return state
 
 
-def once_only():
-    """An iterator that gives its items once, with others inside."""
-    found = []
-    for place, letter in mesh.resume(enumerate(iter("abcdef"))):
-        found.append((place, work(letter)))
-    return found
+def one_shot_iterator():
+    """The items cannot be iterated twice."""
+    results = []
+    for position, letter in mesh.resume(enumerate(iter("abcdef"))):
+        results.append((position, work(letter)))
+    return results
 
 
 TASKS = [
-    total, growing, two_loops, epochs, model, closures, left_early, random_walk, by_hand, once_only,
+    total, aliased_containers, two_loops, epochs, model, closures, early_break, random_walk, explicit_state, one_shot_iterator,
 ]  # fmt: skip
 
 
 @pytest.mark.parametrize("seconds", [60.0, 0.4], ids=["saved often", "saved seldom"])
 @pytest.mark.parametrize("task", TASKS, ids=lambda task: task.__name__)
-def test_the_result_is_the_same_wherever_the_node_dies(task, seconds):
+def test_result_survives_failure_at_any_step(task, seconds):
     work.seconds = seconds
     expected = task()
-    once = work.done
-    for dies in range(1, once + 1):
-        assert run(task, dies) == expected, f"died in {dies}"
-    for dies in range(1, once, 3):
-        assert run(task, dies, 1, 2) == expected, f"died in {dies}, then again at once, then soon"
+    steps = work.done
+    for fail_at in range(1, steps + 1):
+        assert run(task, fail_at) == expected, f"died in {fail_at}"
+    for fail_at in range(1, steps, 3):
+        assert run(task, fail_at, 1, 2) == expected, f"died in {fail_at}, then again at once, then soon"
 
 
-@pytest.mark.parametrize("task", [each for each in TASKS if each is not left_early], ids=lambda task: task.__name__)
-def test_only_the_item_that_was_running_runs_again(task):
+@pytest.mark.parametrize("task", [item for item in TASKS if item is not early_break], ids=lambda task: task.__name__)
+def test_only_current_item_is_repeated(task):
     task()
-    once = work.done
-    for dies in range(1, once + 1):
+    steps = work.done
+    for fail_at in range(1, steps + 1):
         work.done = 0
-        run(task, dies)
-        assert work.done <= once + 1, f"died in {dies}"
+        run(task, fail_at)
+        assert work.done <= steps + 1, f"died in {fail_at}"
 
 
-def test_items_in_another_order_are_not_taken_for_those_that_are_done():
+def test_changed_order_restarts_loop():
     names = [*"abcdef"]
 
     def task():
-        found = []
+        results = []
         for name in mesh.resume(names):
-            found.append(work(name))
-        return found
+            results.append(work(name))
+        return results
 
-    kept = []
-    work.dies = 4
-    checkpoints.install(Keeper(kept))
-    with pytest.raises(Died):
+    saved = []
+    work.fail_at = 4
+    checkpoints.install(MemoryBackend(saved))
+    with pytest.raises(NodeFailure):
         task()
     names.reverse()
-    checkpoints.install(Keeper(kept))
+    checkpoints.install(MemoryBackend(saved))
     with pytest.warns(RuntimeWarning, match="order of the items has changed; sort them"):
         assert task() == names
 
 
-def test_what_the_loops_body_makes_for_each_item_need_not_be_saved(tmp_path):
+def test_unpicklable_body_variable_is_skipped(tmp_path):
     def task():
-        found = []
+        results = []
         for name in mesh.resume("abcdef"):
             with (tmp_path / name).open("w") as file:
                 file.write(name)
-            stream = (each for each in name)
-            found += [work(each) for each in stream]
-        return found, file.closed
+            stream = (item for item in name)
+            results += [work(item) for item in stream]
+        return results, file.closed
 
     expected = task()
-    for dies in range(1, 7):
-        assert run(task, dies) == expected
+    for fail_at in range(1, 7):
+        assert run(task, fail_at) == expected
 
 
-def test_an_object_that_refuses_to_be_saved_is_named_too():
-    class Shy:
+def test_getstate_error_warns():
+    class Unpicklable:
         def __getstate__(self):
             raise ValueError("not me")
 
     def task():
-        shy, found = Shy(), []
+        unpicklable, results = Unpicklable(), []
         for name in mesh.resume("abc"):
-            found.append(work(name))
-        return found, shy is not None
+            results.append(work(name))
+        return results, unpicklable is not None
 
-    checkpoints.install(Keeper([]))
+    checkpoints.install(MemoryBackend([]))
     with pytest.warns(RuntimeWarning, match=r"cannot be saved \(ValueError: not me\)"):
         assert task() == ([*"abc"], True)
 
 
-def test_what_cannot_be_saved_is_named_and_the_task_goes_on():
+def test_unpicklable_variable_warns():
     def task():
-        stream = (each for each in "abcdef")
+        stream = (item for item in "abcdef")
         return read(stream)
 
     def read(stream):
-        found = []
+        results = []
         for _ in mesh.resume(range(6)):
-            found.append(work(next(stream)))
-        return found
+            results.append(work(next(stream)))
+        return results
 
-    keeper = Keeper([])
-    checkpoints.install(keeper)
+    backend = MemoryBackend([])
+    checkpoints.install(backend)
     with pytest.warns(RuntimeWarning, match="`stream` cannot be saved .*generator"):
         assert task() == [*"abcdef"]
-    assert any("`stream` cannot be saved" in str(told) for told in keeper.told)
+    assert any("`stream` cannot be saved" in str(report) for report in backend.reports)
 
 
 @pytest.mark.parametrize(
@@ -304,25 +304,25 @@ def test_what_cannot_be_saved_is_named_and_the_task_goes_on():
         "later = mesh.resume(range(3))",
     ],
 )
-def test_a_place_where_nothing_could_be_saved_is_refused_everywhere(source):
+def test_resume_requires_for_statement(source):
     with pytest.raises(TypeError, match="directly in a for statement"):
         exec(source, {"mesh": mesh})
 
 
-def test_a_checkpoint_within_such_a_loop_is_refused_everywhere():
+def test_checkpoint_rejected_in_resume_loop():
     for i in mesh.resume(range(3)):
         with pytest.raises(TypeError, match="saves variables automatically"):
             mesh.checkpoint(i)
 
 
 @pytest.mark.parametrize("every", [100, "100", "soon", "0 s"])
-def test_every_is_a_time(every):
+def test_invalid_interval(every):
     with pytest.raises(InvalidRequirementError, match="every="):
         for _ in mesh.resume(range(3), every=every):
             pass
 
 
-def test_outside_a_task_nothing_is_kept_and_nothing_disturbed():
+def test_no_effect_outside_task():
     with warnings.catch_warnings():
         warnings.simplefilter("error")
         assert total() == (45, 9)
@@ -334,25 +334,25 @@ def test_outside_a_task_nothing_is_kept_and_nothing_disturbed():
         mesh.progress(3, 10)
 
 
-def test_progress_is_told_by_the_loop_or_by_the_task():
-    keeper = Keeper([])
-    checkpoints.install(keeper)
+def test_automatic_and_explicit_progress():
+    backend = MemoryBackend([])
+    checkpoints.install(backend)
     total()
-    assert keeper.told[-1] == (10, 10)
+    assert backend.reports[-1] == (10, 10)
     work()
     mesh.progress(7, 20)
-    assert keeper.told[-1] == (7, 20)
+    assert backend.reports[-1] == (7, 20)
 
 
-def test_saving_takes_a_small_share_of_the_time():
+def test_checkpoint_interval():
     assert checkpoint_interval(0.0, 0.001, None) == 1
     assert checkpoint_interval(3600.0, 0.001, None) == MAX_INTERVAL
     assert checkpoint_interval(3600.0, 3.0, None) == pytest.approx(100)
     assert checkpoint_interval(3600.0, 3.0, 30.0) == 30
 
 
-def test_the_order_of_items_is_checked_by_what_they_are():
+def test_item_checksum():
     assert update_checksum(0, "a") != update_checksum(0, "b")
     assert update_checksum(update_checksum(0, 1), 2) != update_checksum(update_checksum(0, 2), 1)
-    # Where an object lies in memory is another thing each time.
+    # Memory addresses differ between attempts and must not affect the checksum.
     assert update_checksum(0, (1, object())) == update_checksum(0, (1, object()))

@@ -1,4 +1,4 @@
-"""A connection outlives its scheduler, renews its certificate, and tells what was lost."""
+"""Reconnection and certificate renewal."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from computemesh.testing.waiting import DEFAULT_TIMEOUT
 
 
 @contextlib.contextmanager
-def process(*arguments: str):
+def run_dask_cli(*arguments: str):
     child = subprocess.Popen([sys.executable, "-m", "distributed.cli." + arguments[0], *arguments[1:]],
                              stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)  # fmt: skip
     try:
@@ -35,8 +35,8 @@ def process(*arguments: str):
         child.wait()
 
 
-def scheduler(port: int):
-    return process(
+def run_scheduler(port: int):
+    return run_dask_cli(
         "dask_scheduler",
         "--host",
         "127.0.0.1",
@@ -48,8 +48,8 @@ def scheduler(port: int):
     )
 
 
-def worker(port: int):
-    return process("dask_worker", f"tcp://127.0.0.1:{port}", "--nthreads", "1", "--no-nanny", "--no-dashboard")
+def run_worker(port: int):
+    return run_dask_cli("dask_worker", f"tcp://127.0.0.1:{port}", "--nthreads", "1", "--no-nanny", "--no-dashboard")
 
 
 @pytest.fixture
@@ -61,12 +61,12 @@ def port():
         yield reservation.getsockname()[1]
 
 
-def test_a_restarted_scheduler_fails_open_futures_with_one_clear_error_and_new_work_runs(port):
+def test_reconnect_after_scheduler_restart(port):
     address = f"tcp://127.0.0.1:{port}"
-    with scheduler(port) as first, worker(port):
-        found = wait_for(lambda: connect(address), "the scheduler to listen")
-        started = mesh.submit(pow, 2, 3)
-        assert started.result() == 8
+    with run_scheduler(port) as first, run_worker(port):
+        connection = wait_for(lambda: connect(address), "the scheduler to listen")
+        future = mesh.submit(pow, 2, 3)
+        assert future.result() == 8
         futures = mesh.map(time.sleep, [60, 60])
         first.kill()
         first.wait()
@@ -74,58 +74,58 @@ def test_a_restarted_scheduler_fails_open_futures_with_one_clear_error_and_new_w
             futures[0].result(timeout=DEFAULT_TIMEOUT)
         with pytest.raises(TaskInterruptedError, match="scheduler was restarted at .*Submit the tasks again"):
             mesh.gather(futures)
-        with scheduler(port), worker(port):
+        with run_scheduler(port), run_worker(port):
             assert mesh.submit(pow, 2, 5).result(timeout=60) == 32
-            assert found.client.status == "running"
-        found.close()
+            assert connection.client.status == "running"
+        connection.close()
 
 
-def test_only_a_lost_scheduler_counts_as_one():
+def test_other_error_is_not_scheduler_loss():
     assert scheduler_lost_error(ValueError("scheduler-connection-lost"), None) is None
 
 
 @pytest.fixture
 def identity(tmp_path) -> Identity:
-    made = Identity(tmp_path / "user", Role.USER, "ada", "127.0.0.1:1")
-    issue(made, create_ca(datetime.datetime.now(datetime.UTC)))
-    return made
+    identity = Identity(tmp_path / "user", Role.USER, "ada", "127.0.0.1:1")
+    issue_certificate(identity, create_ca(datetime.datetime.now(datetime.UTC)))
+    return identity
 
 
-def issue(identity: Identity, authority) -> None:
+def issue_certificate(identity: Identity, authority) -> None:
     key = generate_key()
     now = datetime.datetime.now(datetime.UTC)
     leaf = sign(authority, create_csr(key, "ada"), Role.USER, "ada", [], now, datetime.timedelta(days=1))
     save_identity(identity, certificate_pem(authority[1]), certificate_pem(leaf), key_pem(key))
 
 
-def test_a_certificate_is_renewed_when_half_its_life_is_over_and_not_again(identity):
-    asked = []
+def test_renewal_at_half_lifetime(identity):
+    renewed = []
     authority = create_ca(datetime.datetime.now(datetime.UTC))
 
-    def renew(which: Identity) -> None:
-        asked.append(which)
-        issue(which, authority)
+    def renew(target: Identity) -> None:
+        renewed.append(target)
+        issue_certificate(target, authority)
 
     now = time.time()
     CertificateRenewer(identity, renew, clock=lambda: now + 11 * 3600).check()
-    assert asked == []
+    assert renewed == []
     CertificateRenewer(identity, renew, clock=lambda: now + 13 * 3600).check()
-    assert asked == [identity]
+    assert renewed == [identity]
     CertificateRenewer(identity, renew, clock=lambda: now).check()
-    assert asked == [identity], "another notebook finds it fresh"
+    assert renewed == [identity], "a fresh certificate is not renewed"
 
 
-def test_a_renewal_happens_unattended(identity):
+def test_renewal_in_background(identity):
     renewed = threading.Event()
-    renewal = CertificateRenewer(
+    renewer = CertificateRenewer(
         identity, lambda _identity: renewed.set(), interval=0.01, clock=lambda: time.time() + 13 * 3600
     )
-    renewal.start()
+    renewer.start()
     assert renewed.wait(DEFAULT_TIMEOUT)
-    renewal.stop()
+    renewer.stop()
 
 
-def test_a_driver_that_is_away_leaves_the_old_certificate_in_use(identity):
+def test_failed_renewal_keeps_certificate(identity):
     def renew(_identity: Identity) -> None:
         raise DriverUnreachableError("away")
 
@@ -134,33 +134,33 @@ def test_a_driver_that_is_away_leaves_the_old_certificate_in_use(identity):
     assert identity.certificate.read_bytes() == before
 
 
-def test_a_driver_that_does_not_answer_is_named(identity, monkeypatch):
+def test_unreachable_driver(identity, monkeypatch):
     monkeypatch.setenv("COMPUTEMESH_HOME", str(identity.directory.parent))
     with pytest.raises(DriverUnreachableError, match="127.0.0.1:1"):
         mesh.connect()
 
 
-def test_connecting_anew_leaves_dasks_configuration_as_it_was(cluster):
+def test_reconnect_restores_dask_config(cluster):
     import dask
 
     assert dask.config.get("scheduler", None) is None
     connect(cluster.scheduler_address)
-    with connect(cluster.scheduler_address) as found:
+    with connect(cluster.scheduler_address) as connection:
         assert dask.config.get("scheduler") == "dask.distributed"
         assert mesh.submit(pow, 2, 3).result() == 8
-        assert mesh.submit(pow, 2, 3).client is found.client
+        assert mesh.submit(pow, 2, 3).client is connection.client
     assert dask.config.get("scheduler", None) is None
 
 
-def test_why_waits_for_a_task_that_was_submitted_just_now(mesh, monkeypatch):
-    """Submissions go in batches, questions at once: the scheduler may be asked before it knows the task."""
-    answers = [{"state": "unknown"}, {"state": "unknown"}, {"state": "no-worker", "message": "it waits"}]
-    monkeypatch.setattr(type(mesh), "call_plugin", lambda self, question, **arguments: answers.pop(0))
+def test_why_waits_for_new_task(mesh, monkeypatch):
+    """An RPC can reach the scheduler before the batched submission does."""
+    responses = [{"state": "unknown"}, {"state": "unknown"}, {"state": "no-worker", "message": "it waits"}]
+    monkeypatch.setattr(type(mesh), "call_plugin", lambda self, operation, **arguments: responses.pop(0))
 
-    class Submitted:
+    class PendingFuture:
         key, status = "a-task", "pending"
 
-    assert mesh.why(Submitted).message == "it waits"
+    assert mesh.why(PendingFuture).message == "it waits"
     row = {
         "node": "desk",
         "start_time": 0.0,
@@ -172,7 +172,7 @@ def test_why_waits_for_a_task_that_was_submitted_just_now(mesh, monkeypatch):
         "time_lost": 0.0,
     }
     row |= {"recovery_node": "", "recovery_delay": 0.0, "recovery": "", "checkpoint": None}
-    answers[:] = [{"state": "unknown"}, {"key": "a-task", "message": "it ran", "time_lost": 0.0, "attempts": [row]}]
-    assert [each.node for each in executions(Submitted)] == ["desk"]
-    answers[:] = [{"state": "unknown"}]
+    responses[:] = [{"state": "unknown"}, {"key": "a-task", "message": "it ran", "time_lost": 0.0, "attempts": [row]}]
+    assert [attempt.node for attempt in executions(PendingFuture)] == ["desk"]
+    responses[:] = [{"state": "unknown"}]
     assert "No placement information" in mesh.why("no-such-key").message

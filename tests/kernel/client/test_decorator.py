@@ -1,4 +1,4 @@
-"""@mesh.task checks its values where they are written and leaves an ordinary function behind."""
+"""The task decorator and the submission functions."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import cloudpickle
 import dask
 import pytest
 
-import computemesh as mesh
+import computemesh
 from computemesh.exceptions import InvalidRequirementError, TaskInterruptedError
 from computemesh.kernel.client.options import get_options, split_keywords
 from computemesh.kernel.remote.call import FUNCTION_KEY, pack_arguments, run_locally
@@ -21,17 +21,17 @@ from computemesh.testing import wait_for
 from computemesh.testing.waiting import DEFAULT_TIMEOUT
 
 
-@mesh.task(cpu=2, ram="8GB", gpu=0.5, cuda="12.2", packages=["torch>=2"], timeout="1 min", retries=2)
+@computemesh.task(cpu=2, ram="8GB", gpu=0.5, cuda="12.2", packages=["torch>=2"], timeout="1 min", retries=2)
 def demanding(x):
     return x + 1
 
 
-@mesh.task
+@computemesh.task
 def plain(x, cpu=1):
     return x * cpu
 
 
-def test_what_was_asked_stands_on_the_function_as_plain_data():
+def test_options_stored_as_plain_data():
     assert demanding.__mesh__ == {
         "cpu": 2.0,
         "ram": 8_000_000_000,
@@ -45,18 +45,18 @@ def test_what_was_asked_stands_on_the_function_as_plain_data():
     assert parse_task_options(demanding.__mesh__).to_spec() == demanding.__mesh__, "the plugin reads it back"
 
 
-def test_what_compares_results_travels_as_bytes_and_goes_with_its_quorum():
-    measured = mesh.task(quorum=2, agree=lambda one, other: abs(one - other) < limit)(lambda: 1.0)
-    limit = 0.1  # written after the function that reads it
-    there = cloudpickle.loads(cloudpickle.dumps(measured)).__mesh__
-    name, data = there["agree"]
-    assert (name, there["quorum"], there["executor"]) == ("<lambda>", 2, "process")
+def test_comparator_is_serialized():
+    measured = computemesh.task(quorum=2, agree=lambda one, other: abs(one - other) < limit)(lambda: 1.0)
+    limit = 0.1  # Defined after the function that uses it.
+    restored = cloudpickle.loads(cloudpickle.dumps(measured)).__mesh__
+    name, data = restored["agree"]
+    assert (name, restored["quorum"], restored["executor"]) == ("<lambda>", 2, "process")
     assert pickle.loads(data)(1.0, 1.05)
-    assert parse_task_options(there).to_display_dict()["agree"] == "<lambda>"
+    assert parse_task_options(restored).to_display_dict()["agree"] == "<lambda>"
     assert "agree" not in measured.options(quorum=None).__mesh__
 
 
-def test_the_function_stays_an_ordinary_function():
+def test_task_remains_ordinary_function():
     assert demanding(1) == 2
     assert demanding.__name__ == "demanding"
     assert pickle.loads(pickle.dumps(demanding)) is demanding
@@ -69,7 +69,7 @@ def test_the_function_stays_an_ordinary_function():
 
 
 @pytest.mark.parametrize(
-    ("asked", "said"),
+    ("options", "message"),
     [
         ({"cpu": "lots"}, "cpu='lots'"),
         ({"cpu": 0}, "cpu=0"),
@@ -90,59 +90,55 @@ def test_the_function_stays_an_ordinary_function():
         ({"replicas": True}, "replicas=True"),
     ],
 )
-def test_nonsense_is_refused_at_decoration_with_the_value_named(asked, said):
+def test_invalid_option(options, message):
     with pytest.raises(InvalidRequirementError) as caught:
-        mesh.task(**asked)
-    assert said in str(caught.value)
+        computemesh.task(**options)
+    assert message in str(caught.value)
 
 
 @pytest.mark.parametrize("target", [len, int, 5])
-def test_what_cannot_be_decorated_is_refused(target):
+def test_invalid_target(target):
     with pytest.raises(InvalidRequirementError):
-        mesh.task(cpu=1)(target)
+        computemesh.task(cpu=1)(target)
 
 
-def test_keywords_of_the_function_are_its_own():
+def test_function_parameter_shadows_option():
     assert split_keywords(plain, {"cpu": 3, "ram": "1GB", "other": 1}) == ({"ram": "1GB"}, {"cpu": 3, "other": 1})
 
 
 def test_submit_map_gather_as_completed(mesh):
-    import computemesh as face
-
-    assert face.submit(plain, 2, cpu=5).result() == 10
-    futures = face.map(demanding, range(4), cpu=1)
-    assert face.gather(futures) == [1, 2, 3, 4]
-    assert face.gather({"a": futures[0], "b": [futures[1]]}) == {"a": 1, "b": [2]}
-    assert sorted(result for _, result in face.as_completed(futures, with_results=True)) == [1, 2, 3, 4]
-    assert face.submit(demanding, futures[3]).result() == 5, "futures arrive as their values"
-    assert list(face.as_completed([])) == []
+    assert computemesh.submit(plain, 2, cpu=5).result() == 10
+    futures = computemesh.map(demanding, range(4), cpu=1)
+    assert computemesh.gather(futures) == [1, 2, 3, 4]
+    assert computemesh.gather({"a": futures[0], "b": [futures[1]]}) == {"a": 1, "b": [2]}
+    assert sorted(result for _, result in computemesh.as_completed(futures, with_results=True)) == [1, 2, 3, 4]
+    assert computemesh.submit(demanding, futures[3]).result() == 5, "futures arrive as their values"
+    assert list(computemesh.as_completed([])) == []
 
 
 def test_methods_coroutines_and_generators(mesh):
-    import computemesh as face
-
     class Model:
-        @face.task(cpu=1)
+        @computemesh.task(cpu=1)
         def predict(self, x):
             return x + 1
 
-    async def later(x):
+    async def coroutine(x):
         return x
 
-    def several(n):
+    def generator(n):
         yield from range(n)
 
-    async def endless():
+    async def async_generator():
         yield 1
 
-    assert face.submit(Model().predict, 1).result() == 2
-    assert face.submit(later, 3).result() == 3
-    assert face.submit(several, 3).result() == [0, 1, 2]
+    assert computemesh.submit(Model().predict, 1).result() == 2
+    assert computemesh.submit(coroutine, 3).result() == 3
+    assert computemesh.submit(generator, 3).result() == [0, 1, 2]
     with pytest.raises(InvalidRequirementError, match="async generator"):
-        face.submit(endless)
+        computemesh.submit(async_generator)
 
 
-def test_it_works_in_delayed_and_in_dasks_own_submit(mesh):
+def test_delayed_and_client_submit(mesh):
     assert dask.delayed(demanding)(1).compute(scheduler=mesh.client) == 2
     assert mesh.client.submit(demanding, 2).result() == 3
     import dask.array as da
@@ -150,44 +146,37 @@ def test_it_works_in_delayed_and_in_dasks_own_submit(mesh):
     assert da.ones(4, chunks=2).map_blocks(demanding).sum().compute(scheduler=mesh.client) == 8
 
 
-def test_a_failed_task_raises_what_it_raised(mesh):
-    import computemesh as face
-
+def test_task_exception_is_raised(mesh):
     with pytest.raises(ZeroDivisionError):
-        face.submit(lambda: 1 / 0).result()
+        computemesh.submit(lambda: 1 / 0).result()
 
 
-def test_cancelled_futures_say_so(mesh, gate):
-
-    import computemesh as face
-
-    futures = face.map(lambda _: wait_for(gate.exists), range(6))
-    face.cancel(futures)
+def test_cancelled_future_raises(mesh, gate):
+    futures = computemesh.map(lambda _: wait_for(gate.exists), range(6))
+    computemesh.cancel(futures)
     with pytest.raises(TaskInterruptedError, match="cancelled"):
         futures[-1].result(timeout=DEFAULT_TIMEOUT)
 
 
-def test_why_and_nodes_of_a_plain_dask_cluster(mesh):
-    import computemesh as face
-
-    nodes = face.nodes()
+def test_why_and_nodes_without_plugin(mesh):
+    nodes = computemesh.nodes()
     assert nodes.names == ("worker 0", "worker 1")
     assert nodes["worker 0"].available
     assert "available" in repr(nodes)
     assert nodes._repr_html_().count("<tr>") == 3
-    future = face.submit(plain, 1)
+    future = computemesh.submit(plain, 1)
     future.result()
-    assert "Dask placed it" in repr(face.why(future))
+    assert "Dask placed it" in repr(computemesh.why(future))
     with pytest.raises(KeyError, match="nowhere"):
         nodes["nowhere"]
 
 
-def test_decorating_imports_nothing_heavy():
+def test_decorator_skips_distributed_import():
     code = "import computemesh as mesh, sys\nmesh.task(cpu=1)(lambda: 1)\nassert 'distributed' not in sys.modules"
     subprocess.run([sys.executable, "-c", code], check=True)
 
 
-def test_every_field_is_in_the_signature_and_documented():
+def test_all_options_are_documented():
     import inspect
 
     from computemesh.kernel.client.decorator import task
@@ -195,25 +184,29 @@ def test_every_field_is_in_the_signature_and_documented():
     from computemesh.models.requirements import REQUIREMENT_FIELDS
     from computemesh.models.task_options import OPTION_FIELDS
 
-    fields = [name for name, each in inspect.signature(task).parameters.items() if each.kind is each.KEYWORD_ONLY]
+    fields = [
+        name
+        for name, parameter in inspect.signature(task).parameters.items()
+        if parameter.kind is parameter.KEYWORD_ONLY
+    ]
     assert set(fields) == OPTION_NAMES == {*REQUIREMENT_FIELDS, *OPTION_FIELDS, "priority"}
     for name in fields:
         assert f"\n{name} : " in inspect.getdoc(task), f"{name} is documented"
     with pytest.raises(TypeError, match="cores"):
-        mesh.task(cores=3)
+        computemesh.task(cores=3)
 
 
-def test_values_that_ask_nothing_are_accepted():
-    assert mesh.task(replicas=1, quorum=1, checkpoint=False)(lambda: 1).__mesh__ == {}
+def test_default_options_are_omitted():
+    assert computemesh.task(replicas=1, quorum=1, checkpoint=False)(lambda: 1).__mesh__ == {}
 
 
-def test_what_may_lose_to_another_runs_where_it_can_be_ended():
-    assert mesh.task(replicas=2)(lambda: 1).__mesh__ == {"replicas": 2, "executor": "process"}
-    assert mesh.task(replicas=2, executor="thread")(lambda: 1).__mesh__["executor"] == "thread"
-    assert mesh.task(speculation=False)(lambda: 1).__mesh__ == {"speculation": False}
+def test_replicas_default_to_process():
+    assert computemesh.task(replicas=2)(lambda: 1).__mesh__ == {"replicas": 2, "executor": "process"}
+    assert computemesh.task(replicas=2, executor="thread")(lambda: 1).__mesh__["executor"] == "thread"
+    assert computemesh.task(speculation=False)(lambda: 1).__mesh__ == {"speculation": False}
 
 
-def test_a_decorated_function_submits_maps_and_runs_locally(mesh):
+def test_task_methods(mesh):
     assert plain.submit(2, cpu=5).result() == 10
     assert [future.result() for future in demanding.map([1, 2])] == [2, 3]
     assert demanding.local(1) == 2
@@ -223,7 +216,7 @@ def test_a_decorated_function_submits_maps_and_runs_locally(mesh):
         demanding.local()
 
 
-def test_a_variant_asks_for_something_else_and_leaves_the_original():
+def test_options_returns_copy():
     variant = demanding.options(cpu=8, ram=None, timeout=None, priority=3)
     assert variant.__mesh__ == {"cpu": 8.0, "gpu": 0.5, "cuda": "12.2", "packages": ["torch>=2"], "retries": 2}
     assert get_options(variant)["priority"] == 3
@@ -238,133 +231,126 @@ def test_a_variant_asks_for_something_else_and_leaves_the_original():
         demanding.options(cores=3)
 
 
-def test_a_variant_runs_on_the_mesh(mesh):
+def test_submit_with_changed_options(mesh):
     assert plain.options(retries=1).submit(3, cpu=2).result() == 6
     assert mesh.client.submit(plain.options(priority=2), 4).result() == 4
 
 
-def test_local_refuses_what_cannot_travel_and_runs_on_copies():
+def test_local_serializes_call():
     import threading
 
-    import computemesh as face
     from computemesh.exceptions import SerializationError
 
-    @face.task
+    @computemesh.task
     def grow(rows):
         rows.append(1)
         return rows
 
-    given = [0]
-    assert grow.local(given) == [0, 1]
-    assert given == [0], "as on a node, the notebook's list stays as it was"
+    original = [0]
+    assert grow.local(original) == [0, 1]
+    assert original == [0], "the argument is copied"
     with pytest.raises(SerializationError, match="argument number 1"):
         grow.local(threading.Lock())
 
-    @face.task
+    @computemesh.task
     def locked():
         return threading.Lock()
 
     with pytest.raises(SerializationError, match="the result of"):
         locked.local()
 
-    @face.task
-    def several(n):
+    @computemesh.task
+    def generator(n):
         yield from range(n)
 
-    @face.task
-    async def later():
+    @computemesh.task
+    async def coroutine():
         return 5
 
-    assert several.local(3) == [0, 1, 2]
-    assert later.local() == 5
+    assert generator.local(3) == [0, 1, 2]
+    assert coroutine.local() == 5
 
 
-def test_methods_static_and_class_methods(mesh):
-    import computemesh as face
-
+def test_decorated_methods(mesh):
     class Model:
         factor = 3
 
-        @face.task(cpu=1)
+        @computemesh.task(cpu=1)
         def scaled(self, x):
             return x * self.factor
 
-        @face.task(cpu=1)
+        @computemesh.task(cpu=1)
         @staticmethod
         def doubled(x):
             return 2 * x
 
         @staticmethod
-        @face.task(cpu=1)
+        @computemesh.task(cpu=1)
         def tripled(x):
             return 3 * x
 
         @classmethod
-        @face.task(cpu=1)
-        def made(cls, x):
+        @computemesh.task(cpu=1)
+        def from_class(cls, x):
             return cls.factor * x
 
-    assert face.submit(Model().scaled, 2).result() == 6
+    assert computemesh.submit(Model().scaled, 2).result() == 6
     assert Model.scaled.submit(Model(), 2).result() == 6
     assert Model.doubled.submit(2).result() == 4
     assert Model.tripled.submit(2).result() == 6
-    assert face.submit(Model.made, 2).result() == 6
-    assert get_options(Model().scaled) == get_options(Model.doubled) == get_options(Model.made) == {"cpu": 1.0}
+    assert computemesh.submit(Model.from_class, 2).result() == 6
+    assert get_options(Model().scaled) == get_options(Model.doubled) == get_options(Model.from_class) == {"cpu": 1.0}
     with pytest.raises(TypeError, match=r"For a method, use `mesh.submit\(object.scaled"):
         Model().scaled.submit(2)
 
 
-def test_the_scheduler_never_reads_a_tasks_function_or_arguments(mesh, tmp_path, monkeypatch):
-    """A module that only the nodes and the notebook have breaks nothing at the scheduler."""
-    import computemesh as face
+def test_scheduler_never_unpickles_call(mesh, tmp_path, monkeypatch):
+    """The scheduler may lack the modules that a task needs."""
 
     class Trap:
-        def __init__(self, here):
-            self.here = here
+        def __init__(self, pid):
+            self.pid = pid
 
         def __reduce__(self):
-            return _sprung, (self.here,)
+            return _assert_other_process, (self.pid,)
 
     import os
 
-    assert face.submit(lambda trap: trap, Trap(os.getpid())).result() != os.getpid()
-    assert face.map(lambda number, trap: trap, [1, 2], trap=Trap(os.getpid()))[1].result() != os.getpid()
+    assert computemesh.submit(lambda trap: trap, Trap(os.getpid())).result() != os.getpid()
+    assert computemesh.map(lambda number, trap: trap, [1, 2], trap=Trap(os.getpid()))[1].result() != os.getpid()
 
 
-def _sprung(pid):
+def _assert_other_process(pid):
     import os
 
-    # The scheduler of the tests lives in this process.
+    # The test cluster's scheduler runs in the test process.
     assert os.getpid() != pid, "unpickled at the scheduler"
     return os.getpid()
 
 
-def test_what_cannot_travel_is_named(mesh):
+def test_serialization_error_names_argument(mesh):
     import threading
 
-    import computemesh as face
     from computemesh.exceptions import SerializationError
 
     lock = threading.Lock()
     with pytest.raises(SerializationError, match=r"argument number 2 of `pow`, a lock"):
-        face.submit(pow, 2, lock)
+        computemesh.submit(pow, 2, lock)
     with pytest.raises(SerializationError, match=r"argument x of `.*<lambda>`, a lock"):
-        face.submit(lambda x: x, x=lock)
+        computemesh.submit(lambda x: x, x=lock)
     with pytest.raises(SerializationError, match=r"the argument `x` of"):
-        face.map(lambda _, x: x, [1], x=lock)
+        computemesh.map(lambda _, x: x, [1], x=lock)
     with pytest.raises(SerializationError, match="Cannot send the function"):
-        face.submit(lambda: lock)
+        computemesh.submit(lambda: lock)
 
 
 def test_call_overrides_configured_defaults(mesh):
-    import computemesh as face
-
     with dask.config.set({"computemesh.tasks.executor": "thread", "computemesh.tasks.retries": 3}):
-        tries = face.submit(_fails_twice, str(id(tries_of := object())))
-        assert tries.result() == 3
+        future = computemesh.submit(_fails_twice, str(id(marker := object())))
+        assert future.result() == 3
         with pytest.raises(ZeroDivisionError):
-            face.submit(lambda: 1 / 0, retries=0).result()
-    del tries_of
+            computemesh.submit(lambda: 1 / 0, retries=0).result()
+    del marker
 
 
 def _fails_twice(name):
@@ -380,7 +366,7 @@ def _fails_twice(name):
     return count
 
 
-def test_an_edit_is_noticed_with_autoreload(notebook, tmp_path, monkeypatch):
+def test_autoreload(notebook, tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(str(tmp_path))
     (tmp_path / "auto_helper.py").write_text("def f():\n    return 1\n")
     notebook.value("%load_ext autoreload")
@@ -401,8 +387,6 @@ def test_an_edit_is_noticed_with_autoreload(notebook, tmp_path, monkeypatch):
     ids=["assigned", "mutated"],
 )
 def test_function_argument_shares_globals(mesh, initial, write, expected):
-    import computemesh as sdk
-
     source = f"""
 state = {initial}
 def write(value): {write}
@@ -413,8 +397,11 @@ def task_reads(callback, value): callback(value); return state
     names = {"__name__": "__main__"}
     exec(source, names)
     for task, callback in ((names["task_writes"], names["read"]), (names["task_reads"], names["write"])):
-        futures = [sdk.submit(task, callback, 5), *sdk.map(task, [callback] * 2, value=mesh.client.submit(abs, -5))]
-        assert sdk.gather(futures) == [expected] * 3
+        futures = [
+            computemesh.submit(task, callback, 5),
+            *computemesh.map(task, [callback] * 2, value=mesh.client.submit(abs, -5)),
+        ]
+        assert computemesh.gather(futures) == [expected] * 3
         assert run_locally(task, [callback, 5], {}) == expected
 
 
@@ -423,3 +410,15 @@ def test_shared_constant_sends_function_once():
     exec("def task(callback): return callback() * factor\ndef callback(): return factor", names)
     row = pack_arguments(names["task"], [names["callback"]], {}, {}, pack(names["task"], {}))
     assert FUNCTION_KEY not in [part.name for part in row.parts]
+
+
+def test_as_completed_with_plain_dask_future(mesh):
+    future = mesh.client.submit(abs, -7)
+    assert list(computemesh.as_completed([future], with_results=True)) == [(future, 7)]
+
+
+def test_persist_list(mesh):
+    futures = computemesh.map(abs, [-1, -2])
+    assert computemesh.persist(futures) == futures
+    (value,) = computemesh.persist([dask.delayed(abs)(-3)])
+    assert value.compute() == 3

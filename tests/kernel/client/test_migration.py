@@ -1,4 +1,4 @@
-"""Tasks that may move: how they are asked for, what is said where they cannot, and that nothing is shown twice."""
+"""Migration options, warnings and output deduplication on the client."""
 
 from __future__ import annotations
 
@@ -18,50 +18,50 @@ from computemesh.kernel.magics.graph import CellOptions, _build_annotation
 from tests.kernel.remote.test_cell_output import RecordingRenderer
 
 
-def test_it_is_asked_for_on_functions_and_cells():
-    moving = mesh.task(migrate=True)(lambda: 1)
-    assert moving.__mesh__ == {"migrate": True, "executor": "process"}
-    assert moving.options(migrate=None).__mesh__ == {}
+def test_migration_options():
+    migratable = mesh.task(migrate=True)(lambda: 1)
+    assert migratable.__mesh__ == {"migrate": True, "executor": "process"}
+    assert migratable.options(migrate=None).__mesh__ == {}
     assert parse_line("for x in items --migrate").migrate
     assert not parse_line("for x in items").migrate
     assert _build_annotation(CellOptions(migrate=True)) == {"migrate": True, "executor": "process"}
-    saved = mesh.task(checkpoint="5 min")(lambda: 1)
-    assert saved.__mesh__ == {"checkpoint": 300.0, "executor": "process"}
-    assert saved.options(checkpoint=None).__mesh__ == {}
-    for wrong in ({"migrate": "yes"}, {"migrate": True, "executor": "thread"}):
+    snapshotted = mesh.task(checkpoint="5 min")(lambda: 1)
+    assert snapshotted.__mesh__ == {"checkpoint": 300.0, "executor": "process"}
+    assert snapshotted.options(checkpoint=None).__mesh__ == {}
+    for options in ({"migrate": "yes"}, {"migrate": True, "executor": "thread"}):
         with pytest.raises(InvalidRequirementError, match="migrate="):
-            mesh.task(**wrong)
+            mesh.task(**options)
 
 
 @pytest.mark.parametrize(
-    ("able", "said"),
+    ("capable", "expected"),
     [([], "no node supports"), (["a"], "only a supports"), (["a", "b"], ""), (None, "no node supports")],
 )
-def test_where_tasks_cannot_move_the_user_is_told(able: list[str] | None, said: str):
-    places = None if able is None else [{"node": name, "executors": ["process", "migratable"]} for name in able]
-    told = migration_warning(None if places is None else [*places, {"node": "c", "executors": ["process"]}])
-    assert said in told
-    assert bool(told) is bool(said)
+def test_migration_warning(capable: list[str] | None, expected: str):
+    workers = None if capable is None else [{"node": name, "executors": ["process", "migratable"]} for name in capable]
+    warning = migration_warning(None if workers is None else [*workers, {"node": "c", "executors": ["process"]}])
+    assert expected in warning
+    assert bool(warning) is bool(expected)
 
 
-class Fixed:
-    """A mesh whose nodes carry nothing."""
+class MeshWithoutMigration:
+    """A connection whose only worker does not support migration."""
 
     local = warned_no_migration = False
 
-    def call_plugin(self, question: str) -> list[dict[str, Any]]:
+    def call_plugin(self, operation: str) -> list[dict[str, Any]]:
         return [{"node": "a", "executors": ["process"]}]
 
 
-def test_the_user_is_told_once(capsys: pytest.CaptureFixture[str]):
-    where: Any = Fixed()
-    warn_if_cannot_migrate(where)
-    warn_if_cannot_migrate(where)
+def test_migration_warning_printed_once(capsys: pytest.CaptureFixture[str]):
+    connection: Any = MeshWithoutMigration()
+    warn_if_cannot_migrate(connection)
+    warn_if_cannot_migrate(connection)
     assert capsys.readouterr().err.count("Tasks cannot be migrated") == 1
 
 
-class Topics:
-    """As much of a client as the router needs."""
+class FakeClient:
+    """The part of a Dask client that the router uses."""
 
     def __init__(self) -> None:
         self.id, self._event_handlers = "c", dict[str, Any]()
@@ -70,53 +70,55 @@ class Topics:
         pass
 
 
-def test_each_line_names_the_node_that_it_came_from():
-    page = RecordingRenderer()
-    output = LiveOutput(page, prefixed=True)
+def test_output_prefix_follows_migration():
+    renderer = RecordingRenderer()
+    output = LiveOutput(renderer, prefixed=True)
     output.show({"index": 0, "kind": "start", "node": "a", "position": ["m-1", 1, "a"]})
     for number, node in enumerate(("a", "b"), start=2):
-        said = {"index": 0, "kind": "text", "stream": "stdout", "text": f"{number}\n"}
-        output.show({**said, "position": ["m-1", number, node]})
-    assert page.out == "[a] 2\n[b] 3\n"
+        message = {"index": 0, "kind": "text", "stream": "stdout", "text": f"{number}\n"}
+        output.show({**message, "position": ["m-1", number, node]})
+    assert renderer.out == "[a] 2\n[b] 3\n"
     assert output.count_received(0, "a") == 3
 
 
 @given(st.text(max_size=30), st.data())
-def test_what_a_task_says_again_that_went_on_from_an_image_is_shown_once(text: str, data: st.DataObject) -> None:
-    until, image = sorted(data.draw(st.tuples(*[st.integers(0, len(text))] * 2)), reverse=True)
-    page = RecordingRenderer()
-    output = LiveOutput(page, prefixed=False)
+def test_text_deduplicated_after_restore(text: str, data: st.DataObject) -> None:
+    failure, snapshot = sorted(data.draw(st.tuples(*[st.integers(0, len(text))] * 2)), reverse=True)
+    renderer = RecordingRenderer()
+    output = LiveOutput(renderer, prefixed=False)
     output.show({"index": 0, "kind": "start", "node": "a", "number": 0})
-    for start, end in ((0, until), (image, len(text))):
+    for start, end in ((0, failure), (snapshot, len(text))):
         edges = [start, *sorted(data.draw(st.lists(st.integers(start, end), max_size=3))), end]
         for number, (first, last) in enumerate(itertools.pairwise(edges), start=1):
-            said = {"index": 0, "kind": "text", "stream": "stdout", "text": text[first:last], "offset": first}
-            output.show({**said, "number": number})
-    assert page.out == text
-    assert output.count_received(0, "a") == len(edges), "it counts on from the image, as its process does"
+            message = {"index": 0, "kind": "text", "stream": "stdout", "text": text[first:last], "offset": first}
+            output.show({**message, "number": number})
+    assert renderer.out == text
+    assert output.count_received(0, "a") == len(edges), "the count continues from the snapshot"
 
 
-def test_a_figure_that_is_shown_again_is_shown_once():
-    page = RecordingRenderer()
-    output = LiveOutput(page, prefixed=False)
-    for at in (0, 1, 0, 1, 2):
-        output.show({"index": 0, "kind": "display", "data": {"text/plain": str(at)}, "metadata": {}, "offset": at})
-    assert [data["text/plain"] for data, _, _ in page.shown] == ["0", "1", "2"]
+def test_display_deduplicated_after_restore():
+    renderer = RecordingRenderer()
+    output = LiveOutput(renderer, prefixed=False)
+    for offset in (0, 1, 0, 1, 2):
+        output.show(
+            {"index": 0, "kind": "display", "data": {"text/plain": str(offset)}, "metadata": {}, "offset": offset}
+        )
+    assert [data["text/plain"] for data, _, _ in renderer.shown] == ["0", "1", "2"]
 
 
-def test_what_comes_again_after_a_move_is_shown_once():
+def test_output_deduplicated_after_migration():
     router = OutputRouter()
 
-    def said(text: str, place: int, capsule: str = "m-1") -> None:
-        router.receive((0.0, {"run": "r", "text": text, "position": [capsule, place, "b"]}))
+    def receive(text: str, position: int, process_id: str = "m-1") -> None:
+        router.receive((0.0, {"run": "r", "text": text, "position": [process_id, position, "b"]}))
 
-    with router.subscribe(Topics(), "r") as messages:
-        for text, place in [("a", 10), ("b", 20), ("c", 30)]:
-            said(text, place)
-        for text, place in [("b", 20), ("c", 30), ("d", 40)]:
-            said(text, place)
-        said("c", 30)
-        said("a", 10, "m-2")
+    with router.subscribe(FakeClient(), "r") as messages:
+        for text, position in [("a", 10), ("b", 20), ("c", 30)]:
+            receive(text, position)
+        for text, position in [("b", 20), ("c", 30), ("d", 40)]:
+            receive(text, position)
+        receive("c", 30)
+        receive("a", 10, "m-2")
         router.receive((0.0, {"run": "r", "text": "e"}))
         router.receive((0.0, {"task_key": "cell_1-r-0", "text": "f"}))
         assert [messages.get_nowait()["text"] for _ in range(messages.qsize())] == ["a", "b", "c", "d", "a", "e", "f"]

@@ -1,4 +1,4 @@
-"""Uploaded files lie on every node under the paths that they have here."""
+"""File uploads and the working directory of tasks."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-import computemesh as face
+import computemesh
 from computemesh.exceptions import SerializationError
 from computemesh.kernel.client.upload_cache import Uploader
 from computemesh.kernel.client.uploads import collect_uploads, read_uploads, with_files
@@ -18,7 +18,7 @@ from computemesh.testing.waiting import DEFAULT_TIMEOUT
 
 
 @pytest.fixture(autouse=True)
-def folder(tmp_path, monkeypatch):
+def directory(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "data" / "deep").mkdir(parents=True)
     (tmp_path / "data" / "a.csv").write_text("1,2\n")
@@ -33,137 +33,137 @@ def read(path):
     return Path(path).read_bytes()
 
 
-def listed(path="."):
-    return sorted(each.name for each in Path(path).iterdir())
+def list_directory(path="."):
+    return sorted(entry.name for entry in Path(path).iterdir())
 
 
-def test_a_task_finds_files_under_the_same_relative_path(mesh):
-    found = face.upload("data")
-    assert sorted(found.paths) == ["data/a.csv", "data/deep/b.bin"]
-    assert face.submit(read, "data/a.csv").result() == b"1,2\n"
-    assert face.gather(face.map(read, ["data/deep/b.bin"] * 4)) == [bytes(range(256))] * 4
-    assert face.submit(listed, "data").result() == ["a.csv", "deep", "empty"]
-    found.forget()
+def test_relative_paths_are_preserved(mesh):
+    uploads = computemesh.upload("data")
+    assert sorted(uploads.paths) == ["data/a.csv", "data/deep/b.bin"]
+    assert computemesh.submit(read, "data/a.csv").result() == b"1,2\n"
+    assert computemesh.gather(computemesh.map(read, ["data/deep/b.bin"] * 4)) == [bytes(range(256))] * 4
+    assert computemesh.submit(list_directory, "data").result() == ["a.csv", "deep", "empty"]
+    uploads.forget()
     with pytest.raises(FileNotFoundError):
-        face.submit(read, "data/a.csv").result()
+        computemesh.submit(read, "data/a.csv").result()
 
 
-def test_a_file_missing_on_the_node_but_here_says_what_to_do(mesh, folder):
+def test_missing_file_suggests_upload(mesh, directory):
     def fail(name):
         raise FileNotFoundError(2, "No such file or directory", name)
 
     with pytest.raises(FileNotFoundError) as caught:
-        face.submit(fail, "data/a.csv").result()
+        computemesh.submit(fail, "data/a.csv").result()
     assert "mesh.upload('data/a.csv')" in "".join(caught.value.__notes__)
     with pytest.raises(FileNotFoundError) as caught:
-        face.submit(fail, "nowhere.csv").result()
+        computemesh.submit(fail, "nowhere.csv").result()
     assert not getattr(caught.value, "__notes__", [])
 
 
-def test_files_of_elsewhere_go_by_their_own_name_or_below_to(mesh, tmp_path_factory):
+def test_external_path_and_target(mesh, tmp_path_factory):
     other = tmp_path_factory.mktemp("other") / "model.bin"
     other.write_text("weights")
-    face.upload([other])
-    face.upload(str(other), to="models/v1")
-    assert face.submit(read, "model.bin").result() == b"weights"
-    assert face.submit(read, "models/v1/model.bin").result() == b"weights"
+    computemesh.upload([other])
+    computemesh.upload(str(other), to="models/v1")
+    assert computemesh.submit(read, "model.bin").result() == b"weights"
+    assert computemesh.submit(read, "models/v1/model.bin").result() == b"weights"
     assert mesh.uploads.size == 14
 
 
-def test_the_content_is_what_it_was_when_it_was_uploaded(mesh, folder):
-    face.upload("data/a.csv")
-    (folder / "data" / "a.csv").write_text("changed")
-    assert face.submit(read, "data/a.csv").result() == b"1,2\n"
-    face.upload("data/a.csv")
-    assert face.submit(read, "data/a.csv").result() == b"changed"
+def test_content_is_read_at_upload(mesh, directory):
+    computemesh.upload("data/a.csv")
+    (directory / "data" / "a.csv").write_text("changed")
+    assert computemesh.submit(read, "data/a.csv").result() == b"1,2\n"
+    computemesh.upload("data/a.csv")
+    assert computemesh.submit(read, "data/a.csv").result() == b"changed"
 
 
-def test_a_large_file_is_sent_once(mesh, folder):
-    (folder / "big.bin").write_bytes(b"x" * 3_000_000)
-    face.upload("big.bin")
-    face.gather(face.map(read, ["big.bin"] * 4))
-    face.upload("big.bin")
-    face.gather(face.map(read, ["big.bin"] * 4))
+def test_large_file_is_sent_once(mesh, directory):
+    (directory / "big.bin").write_bytes(b"x" * 3_000_000)
+    computemesh.upload("big.bin")
+    computemesh.gather(computemesh.map(read, ["big.bin"] * 4))
+    computemesh.upload("big.bin")
+    computemesh.gather(computemesh.map(read, ["big.bin"] * 4))
     assert mesh.upload_cache.bytes_sent == 3_000_000
 
 
-def test_an_executable_stays_one_and_modules_in_it_can_be_imported(mesh, folder):
-    script = folder / "run.sh"
+def test_executable_bit_is_preserved(mesh, directory):
+    script = directory / "run.sh"
     script.write_text("#!/bin/sh\necho hello\n")
     script.chmod(0o755)
-    (folder / "uploaded_helper.py").write_text("ANSWER = 42\n")
-    face.upload(["run.sh", "uploaded_helper.py"])
+    (directory / "uploaded_helper.py").write_text("ANSWER = 42\n")
+    computemesh.upload(["run.sh", "uploaded_helper.py"])
 
     def run():
         import subprocess
 
         return subprocess.run(["./run.sh"], capture_output=True, text=True, check=True).stdout
 
-    assert face.submit(run).result() == "hello\n"
+    assert computemesh.submit(run).result() == "hello\n"
 
 
 @pytest.mark.parametrize("to", ["../x", "/etc", "a/../../b", "C:/x"])
-def test_a_target_outside_the_run_is_refused(mesh, to):
+def test_invalid_target(mesh, to):
     with pytest.raises(SerializationError, match=r"Use a relative path"):
-        face.upload("data", to=to)
+        computemesh.upload("data", to=to)
 
 
-def test_links_that_lead_out_or_in_circles_are_refused_by_name(mesh, folder):
-    (folder / "data" / "out").symlink_to("/etc/passwd")
+def test_symbolic_links(mesh, directory):
+    (directory / "data" / "out").symlink_to("/etc/passwd")
     with pytest.raises(SerializationError, match=r"data/out'.*points outside"):
-        face.upload("data")
-    (folder / "data" / "out").unlink()
-    (folder / "data" / "deep" / "loop").symlink_to(folder / "data")
+        computemesh.upload("data")
+    (directory / "data" / "out").unlink()
+    (directory / "data" / "deep" / "loop").symlink_to(directory / "data")
     with pytest.raises(SerializationError, match=r"deep/loop'.*circular"):
-        face.upload("data")
-    (folder / "data" / "deep" / "loop").unlink()
-    (folder / "data" / "dangling").symlink_to(folder / "data" / "nothing")
+        computemesh.upload("data")
+    (directory / "data" / "deep" / "loop").unlink()
+    (directory / "data" / "dangling").symlink_to(directory / "data" / "nothing")
     with pytest.raises(SerializationError, match="broken"):
-        face.upload("data")
-    (folder / "data" / "dangling").unlink()
-    (folder / "data" / "same").symlink_to(folder / "data" / "a.csv")
-    assert "data/same" in face.upload("data").paths, "a link inside the folder is what it points to"
+        computemesh.upload("data")
+    (directory / "data" / "dangling").unlink()
+    (directory / "data" / "same").symlink_to(directory / "data" / "a.csv")
+    assert "data/same" in computemesh.upload("data").paths, "an internal link is followed"
 
 
-def test_what_is_no_file_is_refused_by_name(mesh, folder):
+def test_missing_and_special_files(mesh, directory):
     with pytest.raises(SerializationError, match="no such file"):
-        face.upload("nothing.csv")
-    os.mkfifo(folder / "data" / "pipe")
+        computemesh.upload("nothing.csv")
+    os.mkfifo(directory / "data" / "pipe")
     with pytest.raises(SerializationError, match=r"data/pipe is a device, pipe or socket"):
-        face.upload("data")
-    (folder / "data" / "pipe").unlink()
+        computemesh.upload("data")
+    (directory / "data" / "pipe").unlink()
     with socket.socket(socket.AF_UNIX) as listening:
         listening.bind("data/s")
         with pytest.raises(SerializationError, match="socket"):
-            face.upload("data")
+            computemesh.upload("data")
 
 
-def test_what_is_too_big_is_refused_by_name_and_allowed_by_name(mesh, folder):
-    (folder / "big.bin").write_bytes(b"x" * 3_000_000)
+def test_size_limit(mesh, directory):
+    (directory / "big.bin").write_bytes(b"x" * 3_000_000)
     with pytest.raises(SerializationError, match=r"'big.bin'.*limit='2GB'"):
-        face.upload("big.bin", limit="1 MB")
+        computemesh.upload("big.bin", limit="1 MB")
     assert not mesh.uploads
     assert read_uploads("big.bin", limit="4 MB").size == 3_000_000
 
 
-def test_the_node_puts_nothing_outside_the_folder(folder):
+def test_node_rejects_path_traversal(directory):
     for path in ("../x", "/tmp/x", "a/../../x"):
         with pytest.raises(ValueError, match="Invalid upload path"):
-            write_files(RunFiles((InputFile(path, b""),)), folder)
+            write_files(RunFiles((InputFile(path, b""),)), directory)
 
 
-def test_the_folder_is_gone_after_the_run_and_the_current_directory_is_back(folder):
+def test_working_directory_is_cleaned_up(directory):
     before = Path.cwd()
     with in_working_directory(RunFiles((InputFile("x/y.txt", b"1"),))):
-        where = Path.cwd()
-        assert where != before
+        run_directory = Path.cwd()
+        assert run_directory != before
         assert read("x/y.txt") == b"1"
         Path("new.txt").write_text("made by the run")
     assert Path.cwd() == before
-    assert not where.exists()
+    assert not run_directory.exists()
 
 
-def test_files_travel_beside_a_cells_names(mesh):
+def test_files_are_packed_with_variables(mesh):
     uploads = collect_uploads(mesh, ["data/a.csv"])
     from computemesh.kernel.magics.validation import pack_names
 
@@ -175,7 +175,7 @@ def test_files_travel_beside_a_cells_names(mesh):
     assert with_files(pack(1, {}), mesh.uploads).parts == pack(1, {}).parts, "no files, nothing added"
 
 
-def test_runs_with_other_files_wait_for_their_turn_on_a_shared_process(folder):
+def test_different_files_run_sequentially(directory):
     import threading
 
     seen, inside, leave = [], threading.Event(), threading.Event()
@@ -191,24 +191,24 @@ def test_runs_with_other_files_wait_for_their_turn_on_a_shared_process(folder):
     first.start()
     assert inside.wait(DEFAULT_TIMEOUT)
     others = [threading.Thread(target=run, args=(content, False)) for content in (b"2", b"1")]
-    for each in others:
-        each.start()
+    for thread in others:
+        thread.start()
     others[1].join(DEFAULT_TIMEOUT)
-    assert seen == [(b"1", b"1")], "the same files share the folder"
+    assert seen == [(b"1", b"1")], "runs with the same files share the directory"
     leave.set()
-    for each in (first, *others):
-        each.join(DEFAULT_TIMEOUT)
+    for thread in (first, *others):
+        thread.join(DEFAULT_TIMEOUT)
     assert sorted(seen) == [(b"1", b"1"), (b"1", b"1"), (b"2", b"2")]
 
 
-def test_fsspec_urls_work_in_tasks_as_they_are(mesh, folder):
-    def opened(url):
+def test_fsspec_urls(mesh, directory):
+    def read_url(url):
         import fsspec
 
         with fsspec.open(url, "rb") as file:
             return file.read()
 
-    assert face.submit(opened, f"file://{folder}/data/a.csv").result() == b"1,2\n"
+    assert computemesh.submit(read_url, f"file://{directory}/data/a.csv").result() == b"1,2\n"
 
     import http.server
     import threading
@@ -217,5 +217,5 @@ def test_fsspec_urls_work_in_tasks_as_they_are(mesh, folder):
     handler = type("Quiet", (http.server.SimpleHTTPRequestHandler,), {"log_message": lambda *_: None})
     with http.server.ThreadingHTTPServer(("127.0.0.1", 0), handler) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
-        assert face.submit(opened, f"http://127.0.0.1:{server.server_port}/data/a.csv").result() == b"1,2\n"
+        assert computemesh.submit(read_url, f"http://127.0.0.1:{server.server_port}/data/a.csv").result() == b"1,2\n"
         server.shutdown()

@@ -1,4 +1,4 @@
-"""papermill --engine mesh: the notebook runs on a node, all else is papermill's own."""
+"""The papermill engine."""
 
 from __future__ import annotations
 
@@ -30,21 +30,23 @@ def write_notebook(path, *cells: str):
     return path
 
 
-def test_parameters_outputs_and_the_node(mesh, cluster, tmp_path):
+def test_notebook_runs_on_node(mesh, cluster, tmp_path):
     source = write_notebook(tmp_path / "in.ipynb", "import os\nos.getppid()", "print('n is', n)")
-    done = papermill.execute_notebook(source, tmp_path / "out.ipynb", {"n": 5}, engine_name="mesh", progress_bar=False)
-    assert done.cells[-1].outputs[0]["text"] == "n is 5\n"
+    executed = papermill.execute_notebook(
+        source, tmp_path / "out.ipynb", {"n": 5}, engine_name="mesh", progress_bar=False
+    )
+    assert executed.cells[-1].outputs[0]["text"] == "n is 5\n"
     workers = {worker["pid"] for worker in mesh.client.run(lambda: {"pid": os.getpid()}).values()}
-    assert int(done.cells[-2].outputs[0]["data"]["text/plain"]) in workers
+    assert int(executed.cells[-2].outputs[0]["data"]["text/plain"]) in workers
     saved = nbformat.read(tmp_path / "out.ipynb", as_version=4)
     assert saved.metadata["computemesh"]["node"].startswith("worker")
     assert saved.cells[-1].metadata["papermill"]["status"] == "completed"
-    assert saved.cells[-1].outputs == done.cells[-1].outputs
-    senders = [find_source_cell(code) for computation in cluster.scheduler.computations for code in computation.code]
-    assert str(source) in {title for _, title in senders}, "so screens name it"
+    assert saved.cells[-1].outputs == executed.cells[-1].outputs
+    labels = [find_source_cell(code) for computation in cluster.scheduler.computations for code in computation.code]
+    assert str(source) in {title for _, title in labels}, "the notebook's path is the job title"
 
 
-def test_a_failing_cell_ends_the_run_as_in_papermill(mesh, tmp_path):
+def test_failing_cell_stops_notebook(mesh, tmp_path):
     source = write_notebook(tmp_path / "in.ipynb", "1 / 0", "print('never')")
     with pytest.raises(papermill.PapermillExecutionError, match="division by zero"):
         papermill.execute_notebook(source, tmp_path / "out.ipynb", engine_name="mesh", progress_bar=False)
@@ -53,7 +55,7 @@ def test_a_failing_cell_ends_the_run_as_in_papermill(mesh, tmp_path):
     assert saved.cells[-1].outputs == []
 
 
-def test_cells_are_saved_as_they_finish_and_an_interrupt_leaves_no_kernel(cluster, tmp_path):
+def test_interrupt_saves_and_stops_kernel(cluster, tmp_path):
     source = write_notebook(tmp_path / "in.ipynb", "print('first')", "import time\ntime.sleep(120)")
     target = tmp_path / "out.ipynb"
     code = (
@@ -61,20 +63,20 @@ def test_cells_are_saved_as_they_finish_and_an_interrupt_leaves_no_kernel(cluste
         f"mesh.connect({cluster.scheduler_address!r})\n"
         f"papermill.execute_notebook({str(source)!r}, {str(target)!r}, engine_name='mesh', progress_bar=False)"
     )
-    with connect(cluster.scheduler_address) as watch:
-        workers = [psutil.Process(pid) for pid in watch.client.run(os.getpid).values()]
+    with connect(cluster.scheduler_address) as connection:
+        workers = [psutil.Process(pid) for pid in connection.client.run(os.getpid).values()]
         process = subprocess.Popen([sys.executable, "-c", code], stderr=subprocess.PIPE, text=True)
-        wait_for(lambda: process.poll() is not None or "first" in saved_text(target), "the first cell's output")
+        wait_for(lambda: process.poll() is not None or "first" in read_outputs(target), "the first cell's output")
         assert process.poll() is None, process.stderr.read()
-        assert kernels_of(workers)
+        assert find_kernels(workers)
         process.send_signal(signal.SIGINT)
-        _, said = process.communicate(timeout=60)
+        _, stderr = process.communicate(timeout=60)
         assert process.returncode != 0
-        assert "KeyboardInterrupt" in said
-        wait_for(lambda: not kernels_of(workers), "the kernel to exit")
+        assert "KeyboardInterrupt" in stderr
+        wait_for(lambda: not find_kernels(workers), "the kernel to exit")
 
 
-def saved_text(path) -> str:
+def read_outputs(path) -> str:
     """Return the outputs saved so far."""
     if not path.exists():
         return ""
@@ -85,15 +87,15 @@ def saved_text(path) -> str:
     return "".join(str(cell.get("outputs", "")) for cell in cells)
 
 
-def kernels_of(workers) -> list[psutil.Process]:
-    found = []
+def find_kernels(workers) -> list[psutil.Process]:
+    kernels = []
     for worker in workers:
         for child in worker.children(recursive=True):
-            # One that has ended and waits to be reaped has no command line any more.
+            # A zombie process has no command line.
             with contextlib.suppress(psutil.Error):
                 if "ipykernel" in " ".join(child.cmdline()):
-                    found.append(child)
-    return found
+                    kernels.append(child)
+    return kernels
 
 
 def test_nodes_never_import_papermill():
@@ -101,7 +103,7 @@ def test_nodes_never_import_papermill():
     subprocess.run([sys.executable, "-c", code], check=True)
 
 
-def test_papermill_finds_the_engine():
+def test_engine_is_registered():
     from papermill.engines import papermill_engines
 
     assert papermill_engines.get_engine("mesh").__name__ == "MeshEngine"
@@ -113,3 +115,12 @@ def test_missing_package_names_node(package, monkeypatch):
     monkeypatch.setenv("COMPUTEMESH_NODE", "desk")
     with pytest.raises(ModuleNotFoundError, match=f"Node desk cannot run notebooks without {package}"):
         run_notebook(NotebookJob("{}", "run", "topic", "python3"))
+
+
+def test_engine_imports_before_papermill():
+    code = (
+        "from computemesh.kernel.integrations.papermill import MeshEngine\n"
+        "from papermill.engines import Engine, papermill_engines\n"
+        "assert issubclass(MeshEngine, Engine) and papermill_engines.get_engine('mesh') is MeshEngine"
+    )
+    subprocess.run([sys.executable, "-c", code], check=True)

@@ -1,4 +1,4 @@
-"""Modules and packages beside the notebook work on the nodes, as they are now, by whatever road the code goes."""
+"""Use of local modules and packages on the nodes."""
 
 from __future__ import annotations
 
@@ -9,15 +9,15 @@ import textwrap
 import dask
 import pytest
 
-import computemesh as face
+import computemesh
 from computemesh.exceptions import SerializationError
-from computemesh.kernel.serialization import modules as module_sources
+from computemesh.kernel.serialization import modules
 from computemesh.kernel.serialization.modules import activate, bundle_modules, find_imports
 
 
 @pytest.fixture(autouse=True)
-def beside(tmp_path, monkeypatch):
-    """A folder that the notebook is in."""
+def notebook_dir(tmp_path, monkeypatch):
+    """The notebook's directory, which is on ``sys.path``."""
     monkeypatch.syspath_prepend(str(tmp_path))
     before = set(sys.modules)
     yield tmp_path
@@ -26,9 +26,9 @@ def beside(tmp_path, monkeypatch):
             del sys.modules[name]
 
 
-def write(folder, files):
+def write(directory, files):
     for name, text in files.items():
-        path = folder / name
+        path = directory / name
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(textwrap.dedent(text))
     importlib.invalidate_caches()
@@ -52,12 +52,12 @@ MODULE = """
 """
 
 
-def test_a_module_works_in_every_road(mesh, beside):
+def test_local_module_in_every_api(mesh, notebook_dir):
     """dask/distributed#344, #3185, #7834; pangeo#187: `ModuleNotFoundError` for a helper next to the notebook."""
-    write(beside, {"road_helper.py": MODULE})
-    helper = importlib.import_module("road_helper")
-    assert face.submit(helper.scaled, 1).result() == 6
-    assert face.gather(face.map(lambda x: helper.scaled(x), [1, 2])) == [6, 9]
+    write(notebook_dir, {"local_helper.py": MODULE})
+    helper = importlib.import_module("local_helper")
+    assert computemesh.submit(helper.scaled, 1).result() == 6
+    assert computemesh.gather(computemesh.map(lambda x: helper.scaled(x), [1, 2])) == [6, 9]
     assert mesh.client.submit(helper.scaled, 1).result() == 6, "Dask's own submit"
     assert dask.delayed(helper.scaled)(1).compute(scheduler=mesh.client) == 6
     import dask.array as da
@@ -65,37 +65,37 @@ def test_a_module_works_in_every_road(mesh, beside):
     assert da.ones(4, chunks=2).map_blocks(helper.scaled).sum().compute(scheduler=mesh.client) == 24
 
 
-def test_its_objects_go_and_come_back_as_themselves(mesh, beside):
-    write(beside, {"point_helper.py": MODULE})
+def test_local_class_round_trip(mesh, notebook_dir):
+    write(notebook_dir, {"point_helper.py": MODULE})
     helper = importlib.import_module("point_helper")
-    made = face.submit(helper.Point, 5)
-    assert made.result() == helper.Point(5)
-    assert type(made.result()) is helper.Point
-    assert face.submit(lambda point: point.x, made).result() == 5
-    assert face.submit(lambda point: point.x, helper.Point(7)).result() == 7
+    future = computemesh.submit(helper.Point, 5)
+    assert future.result() == helper.Point(5)
+    assert type(future.result()) is helper.Point
+    assert computemesh.submit(lambda point: point.x, future).result() == 5
+    assert computemesh.submit(lambda point: point.x, helper.Point(7)).result() == 7
 
 
-def test_an_edit_is_noticed_after_reload_and_on_import(mesh, beside):
-    write(beside, {"edited_helper.py": "def f():\n    return 1\n"})
+def test_edited_module_is_resent(mesh, notebook_dir):
+    write(notebook_dir, {"edited_helper.py": "def f():\n    return 1\n"})
     helper = importlib.import_module("edited_helper")
 
-    def importing():
+    def import_and_call():
         import edited_helper
 
         return edited_helper.f()
 
-    assert face.submit(helper.f).result() == 1
-    assert face.gather([face.submit(importing) for _ in range(4)]) == [1] * 4
-    write(beside, {"edited_helper.py": "def f():\n    return 22\n"})
+    assert computemesh.submit(helper.f).result() == 1
+    assert computemesh.gather([computemesh.submit(import_and_call) for _ in range(4)]) == [1] * 4
+    write(notebook_dir, {"edited_helper.py": "def f():\n    return 22\n"})
     importlib.reload(helper)
-    assert face.submit(helper.f).result() == 22
-    assert face.gather([face.submit(importing) for _ in range(4)]) == [22] * 4
+    assert computemesh.submit(helper.f).result() == 22
+    assert computemesh.gather([computemesh.submit(import_and_call) for _ in range(4)]) == [22] * 4
     assert mesh.client.submit(helper.f, pure=False).result() == 22
 
 
-def test_code_that_imports_a_package_finds_it_with_its_data(mesh, beside):
+def test_package_with_data_files(mesh, notebook_dir):
     write(
-        beside,
+        notebook_dir,
         {
             "own_package/__init__.py": "from .inner import value\nDATA = 7\n",
             "own_package/inner/__init__.py": "from ..tools import double\nfrom own_sibling import ONE\n"
@@ -107,7 +107,7 @@ def test_code_that_imports_a_package_finds_it_with_its_data(mesh, beside):
         },
     )
 
-    def importing():
+    def import_and_call():
         import importlib.resources
 
         import own_package
@@ -115,70 +115,70 @@ def test_code_that_imports_a_package_finds_it_with_its_data(mesh, beside):
 
         return value(), own_package.DATA, importlib.resources.files("own_package").joinpath("words.txt").read_text()
 
-    assert face.submit(importing).result() == (102, 7, "hello")
+    assert computemesh.submit(import_and_call).result() == (102, 7, "hello")
     package = importlib.import_module("own_package")
-    assert face.submit(package.value).result() == 102, "by value, with an import inside the function"
-    assert face.submit(lambda: package.inner.value()).result() == 102
+    assert computemesh.submit(package.value).result() == 102, "by value, with an import inside the function"
+    assert computemesh.submit(lambda: package.inner.value()).result() == 102
 
 
-def test_ours_wins_over_one_of_the_same_name_on_the_node(mesh, beside, tmp_path_factory):
-    theirs = tmp_path_factory.mktemp("theirs")
-    write(theirs, {"twice_helper.py": "WHO = 'theirs'\n"})
-    write(beside, {"twice_helper.py": "WHO = 'ours'\n"})
+def test_local_module_shadows_installed(mesh, notebook_dir, tmp_path_factory):
+    node_dir = tmp_path_factory.mktemp("theirs")
+    write(node_dir, {"twice_helper.py": "WHO = 'theirs'\n"})
+    write(notebook_dir, {"twice_helper.py": "WHO = 'ours'\n"})
 
-    def prepared(folder):
+    def import_on_node(directory):
         import sys
 
-        sys.path.insert(0, folder)
+        sys.path.insert(0, directory)
         import twice_helper
 
         return twice_helper.WHO
 
-    assert set(mesh.client.run(prepared, str(theirs)).values()) == {"theirs"}
+    assert set(mesh.client.run(import_on_node, str(node_dir)).values()) == {"theirs"}
 
-    def asking():
+    def get_origin():
         import twice_helper
 
         return twice_helper.WHO
 
-    assert face.gather([face.submit(asking) for _ in range(6)]) == ["ours"] * 6
+    assert computemesh.gather([computemesh.submit(get_origin) for _ in range(6)]) == ["ours"] * 6
 
 
-def test_another_version_is_said_once(beside, tmp_path_factory, monkeypatch):
-    theirs = tmp_path_factory.mktemp("theirs")
-    write(theirs, {"said_helper.py": "WHO = 'theirs'\n"})
-    monkeypatch.setattr(module_sources, "_active", {})
-    monkeypatch.setattr(module_sources, "_directories", {})
-    monkeypatch.setattr(sys, "path", [str(theirs), *sys.path])
-    assert importlib.import_module("said_helper").WHO == "theirs"
-    said = []
-    monkeypatch.setattr(module_sources.logger, "warning", lambda text, *values: said.append(text % values))
+def test_shadowing_warns_once(notebook_dir, tmp_path_factory, monkeypatch):
+    node_dir = tmp_path_factory.mktemp("theirs")
+    write(node_dir, {"shadowed_helper.py": "WHO = 'theirs'\n"})
+    monkeypatch.setattr(modules, "_active", {})
+    monkeypatch.setattr(modules, "_directories", {})
+    monkeypatch.setattr(sys, "path", [str(node_dir), *sys.path])
+    assert importlib.import_module("shadowed_helper").WHO == "theirs"
+    warnings = []
+    monkeypatch.setattr(modules.logger, "warning", lambda text, *values: warnings.append(text % values))
     for text in ("first", "second"):
-        activate(module_sources.ModuleBundle((("said_helper.py", f"WHO = {text!r}\n".encode()),)).data)
-        assert text == importlib.import_module("said_helper").WHO
-    assert len(said) == 1
-    assert said[0].startswith(f"Using the client's module said_helper instead of {theirs}")
-    del sys.modules["said_helper"]
+        activate(modules.ModuleBundle((("shadowed_helper.py", f"WHO = {text!r}\n".encode()),)).data)
+        assert text == importlib.import_module("shadowed_helper").WHO
+    assert len(warnings) == 1
+    assert warnings[0].startswith(f"Using the client's module shadowed_helper instead of {node_dir}")
+    del sys.modules["shadowed_helper"]
 
 
-def test_only_local_modules_go_along_and_only_those_that_are_imported(beside):
-    write(beside, {"one_helper.py": "import json, other_helper\n", "other_helper.py": "", "unused_helper.py": ""})
+def test_bundle_has_only_local_imports(notebook_dir):
+    write(notebook_dir, {"one_helper.py": "import json, other_helper\n", "other_helper.py": "", "unused_helper.py": ""})
     bundle = bundle_modules({"one_helper", "numpy", "os.path", "computemesh.exceptions"})
     assert [path for path, _ in bundle.files] == ["one_helper.py", "other_helper.py"]
     assert bundle_modules({"numpy", "nowhere"}) is None
-    write(beside, {"one_helper.py": "import unused_helper\n"})
+    write(notebook_dir, {"one_helper.py": "import unused_helper\n"})
     assert [path for path, _ in bundle_modules({"one_helper"}).files] == ["one_helper.py", "unused_helper.py"]
 
 
-def test_a_package_with_too_much_in_it_is_refused_by_name(beside, monkeypatch):
-    monkeypatch.setattr(module_sources, "MAX_PACKAGE_SIZE", 1000)
-    write(beside, {"fat_package/__init__.py": "", "fat_package/data.txt": "x" * 2000})
+def test_package_size_limit(notebook_dir, monkeypatch):
+    monkeypatch.setattr(modules, "MAX_PACKAGE_SIZE", 1000)
+    write(notebook_dir, {"fat_package/__init__.py": "", "fat_package/data.txt": "x" * 2000})
     with pytest.raises(SerializationError, match=r"`fat_package`.*mesh.upload"):
         bundle_modules({"fat_package"})
 
 
 @pytest.mark.parametrize(
-    ("source", "found"),
+    ("source", "expected"),
     [
         ("import a, b.c", {"a", "b.c"}),
         ("from a.b import c", {"a.b"}),
@@ -189,5 +189,5 @@ def test_a_package_with_too_much_in_it_is_refused_by_name(beside, monkeypatch):
         ("from a import *", {"a"}),
     ],
 )
-def test_imports_are_found_in_code(source, found):
-    assert find_imports(compile(source, "x", "exec")) == found
+def test_find_imports(source, expected):
+    assert find_imports(compile(source, "x", "exec")) == expected

@@ -1,4 +1,4 @@
-"""Functions of the notebook under `functools`' wrappers go to the nodes and come back, as plain ones do."""
+"""Serialization of notebook functions that use `functools` wrappers."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import functools
 from computemesh.kernel.remote.source import compile_cell
 from computemesh.kernel.serialization.pickler import pack, unpack
 
-DEFINED = """
+DEFINITIONS = """
 import functools, typing
 step = 1
 
@@ -38,8 +38,8 @@ report = Report()
 """
 
 
-def test_they_work_in_a_cell_with_the_globals_that_they_use(notebook):
-    notebook.value(DEFINED)
+def test_wrappers_in_cells(notebook):
+    notebook.value(DEFINITIONS)
     assert notebook.value("%%mesh\nfibonacci(50), size([1, [2, 3]]), report.total, report.times(2)") == (
         12586269025,
         3,
@@ -48,31 +48,31 @@ def test_they_work_in_a_cell_with_the_globals_that_they_use(notebook):
     )
 
 
-def test_they_work_in_tasks(notebook):
-    notebook.value(DEFINED + "import computemesh as mesh")
+def test_wrappers_in_tasks(notebook):
+    notebook.value(DEFINITIONS + "import computemesh as mesh")
     assert notebook.value("mesh.gather([mesh.submit(fibonacci, 50), mesh.submit(size, [1, [2]])])") == [12586269025, 2]
 
 
-def test_those_that_a_cell_defines_live_on_here(notebook):
-    notebook.value("%%mesh" + DEFINED)
+def test_wrappers_return_from_cell(notebook):
+    notebook.value("%%mesh" + DEFINITIONS)
     notebook.value("step = 2")
-    assert notebook.value("fibonacci(5)") == 4, "it sees the notebook's names"
+    assert notebook.value("fibonacci(5)") == 4, "the function uses the notebook's globals"
     assert notebook.value("fibonacci.cache_info().maxsize, fibonacci.__name__") == (None, "fibonacci")
     assert notebook.value("report.total, size([1, 2])") == (16, 2)
 
 
-def test_a_closure_may_hold_its_own_cache():
-    def made():
+def test_recursive_cached_closure():
+    def create_function():
         @functools.lru_cache(maxsize=7)
         def depth(n):
             return 0 if n == 0 else depth(n - 1) + 1
 
         return depth
 
-    copy = unpack(pack(made(), {}).data, {"__name__": "__main__"})
+    copy = unpack(pack(create_function(), {}).data, {"__name__": "__main__"})
     assert copy(5) == 5
     assert copy.cache_info() == (0, 6, 7, 6)
 
 
-def test_installed_ones_go_by_name():
+def test_installed_wrapper_by_reference():
     assert unpack(pack(compile_cell, {}).data, {}) is compile_cell
