@@ -14,6 +14,7 @@ import threading
 import time
 from asyncio import Future
 from collections.abc import Callable
+from contextlib import ExitStack
 from functools import partial
 from random import Random
 from typing import Any
@@ -289,31 +290,28 @@ class MigrationManager:
             raise NotMigratableError(str(error)) from None
         process.needs_gpu_restore = inspection.uses_gpu
         post_copy = not process.post_copy_attempted and self._can_post_copy(inspection, request)
-        with protocol.closing_fd(manifest_fd):
-            try:
+        try:
+            with ExitStack() as stack:
+                stack.callback(os.close, manifest_fd)
                 stream = await registry.run_in_thread(self._connect, request.destination)
+                stack.callback(stream.close)
                 self._transfers[process.transfer_id] = stream
-                pages: RecordStream | None = None
-                try:
-                    offer = TransferOffer(process.name, process.transfer_id, post_copy)
-                    manifest = await registry.run_in_thread(relay.read_manifest, manifest_fd)
-                    nonce = await registry.run_in_thread(protocol.send_offer, stream, offer, manifest)
-                    process.post_copy_attempted |= post_copy
-                    process.held = True
-                    dump = partial(helper.send, process.name, nonce, post_copy)
-                    statistics, pages = await registry.run_in_thread(relay.send, stream, dump, post_copy)
-                    self._report_phase(process, "sent", statistics)
-                    if post_copy:
-                        await registry.run_in_thread(protocol.hand_off_post_copy, stream, statistics, pages)
-                    else:
-                        await registry.run_in_thread(protocol.hand_off, stream, statistics)
-                finally:
-                    stream.close()
-                    if pages is not None:
-                        pages.close()
-            finally:
-                with log_and_suppress(MigrationError):
-                    await registry.run_in_thread(helper.release, process.name)
+                offer = TransferOffer(process.name, process.transfer_id, post_copy)
+                manifest = await registry.run_in_thread(relay.read_manifest, manifest_fd)
+                nonce = await registry.run_in_thread(protocol.send_offer, stream, offer, manifest)
+                process.post_copy_attempted |= post_copy
+                process.held = True
+                dump = partial(helper.send, process.name, nonce, post_copy)
+                statistics, pages = await registry.run_in_thread(relay.send, stream, dump, post_copy)
+                stack.callback(pages.close)
+                self._report_phase(process, "sent", statistics)
+                if post_copy:
+                    await registry.run_in_thread(protocol.hand_off_post_copy, stream, statistics, pages)
+                else:
+                    await registry.run_in_thread(protocol.hand_off, stream, statistics)
+        finally:
+            with log_and_suppress(MigrationError):
+                await registry.run_in_thread(helper.release, process.name)
 
     def _can_post_copy(self, inspection: Inspection, request: StartMigration) -> bool:
         if inspection.uses_gpu or not inspection.supports_post_copy or not config.get("agent.post-copy"):

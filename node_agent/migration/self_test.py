@@ -89,7 +89,7 @@ def can_install_criu() -> bool:
 
 def _find_missing_prerequisite() -> str:
     if not LINUX:
-        return "migration requires Linux"
+        return "only Linux supports migration"
     if not config.get("agent.migration"):
         return "migration is disabled by computemesh.agent.migration"
     if not Path("/proc/self/ns/time").exists():

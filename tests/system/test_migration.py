@@ -129,7 +129,7 @@ def test_snapshot_restore_after_node_failure(lan: MeshHarness):
         wait_for(lambda: "line 20\n" in output.read_text(), "the cell's first lines")
         placement = lan.api.get("/v1/placements?count=1")[0]
         first = placement["node"]
-        stores = [lan.directory / name / "node" / "images" for name in NODES]
+        stores = [lan.directory / name / "node" / "snapshots" for name in NODES]
         wait_for(
             lambda: sum(bool(list(path.glob("m-*/*/*/index"))) for path in stores) == 2, "a snapshot and its replica"
         )
