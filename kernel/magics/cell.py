@@ -258,7 +258,7 @@ def execute_cell(line: str, raw: str, source: CellSource, caller: CallerContext)
         caller.namespace["_mesh"] = job
     if not args.no_wait:
         return job._run_blocking()
-    background.on_progress = job._refresh
+    background.on_progress = job._refresh_display
     job._run_in_background(lambda bundle, display_id: background.display(bundle, {}, display_id, True))
     if args.output:
         caller.namespace[args.output] = job

@@ -93,9 +93,9 @@ class MeshJob:
         finally:
             _running.pop(self.number, None)
             self._done.set()
-            self._refresh()
+            self._refresh_display()
 
-    def _refresh(self, _progress: Progress | None = None) -> None:
+    def _refresh_display(self, _progress: Progress | None = None) -> None:
         if self._publish is not None:
             for display_id in list(self._display_ids):
                 self._publish(self._to_mime_bundle(), display_id)
@@ -243,7 +243,7 @@ class MeshJob:
         publish_display_data(self._to_mime_bundle(), {}, transient={"display_id": display_id})
         self._display_ids.append(display_id)
         if self.done():
-            self._refresh()
+            self._refresh_display()
 
 
 def _refresh_from_current_cell(job: MeshJob) -> None:

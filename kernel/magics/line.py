@@ -94,7 +94,7 @@ def _check_argument_count(command: str, arguments: Sequence[str]) -> None:
         raise InvalidCellError(f"%mesh {command}: too many arguments ({len(arguments)}). Usage: {usage}")
 
 
-def _resolve_task(command: str, arguments: Sequence[str], namespace: Mapping[str, Any]) -> object:
+def _resolve_task(command: str, arguments: Sequence[str], namespace: Mapping[str, Any]) -> Any:
     """Resolve the argument as a variable name, a job number or a task key, in that order."""
     cells = _list_cell_jobs()
     if not arguments:

@@ -211,9 +211,9 @@ def test_result_survives_failure_at_any_step(task, seconds):
     expected = task()
     steps = work.done
     for fail_at in range(1, steps + 1):
-        assert run(task, fail_at) == expected, f"died in {fail_at}"
+        assert run(task, fail_at) == expected, f"failed at step {fail_at}"
     for fail_at in range(1, steps, 3):
-        assert run(task, fail_at, 1, 2) == expected, f"died in {fail_at}, then again at once, then soon"
+        assert run(task, fail_at, 1, 2) == expected, f"failed at step {fail_at} and twice more"
 
 
 @pytest.mark.parametrize("task", [item for item in TASKS if item is not early_break], ids=lambda task: task.__name__)
@@ -223,7 +223,7 @@ def test_only_current_item_is_repeated(task):
     for fail_at in range(1, steps + 1):
         work.done = 0
         run(task, fail_at)
-        assert work.done <= steps + 1, f"died in {fail_at}"
+        assert work.done <= steps + 1, f"failed at step {fail_at}"
 
 
 def test_changed_order_restarts_loop():
