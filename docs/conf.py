@@ -10,6 +10,7 @@ sys.path.insert(0, str(Path(__file__).parent / "_ext"))
 project = "ComputeMesh"
 release = computemesh.__version__
 extensions = [
+    "IPython.sphinxext.ipython_console_highlighting",
     "myst_parser",
     "sphinx.ext.autodoc",
     "sphinx.ext.autosummary",
