@@ -200,8 +200,17 @@ def one_shot_iterator():
 
 
 TASKS = [
-    total, aliased_containers, two_loops, epochs, model, closures, early_break, random_walk, explicit_state, one_shot_iterator,
-]  # fmt: skip
+    total,
+    aliased_containers,
+    two_loops,
+    epochs,
+    model,
+    closures,
+    early_break,
+    random_walk,
+    explicit_state,
+    one_shot_iterator,
+]
 
 
 @pytest.mark.parametrize("seconds", [60.0, 0.4], ids=["saved often", "saved seldom"])
