@@ -80,8 +80,8 @@ def _add_substitutions(app: Sphinx, config: Config) -> None:
 
 
 def _format_click_help(app: Sphinx, context: object, lines: list[str]) -> None:
-    """Escape the asterisks of glob patterns, because help texts are not reStructuredText."""
-    lines[:] = [line.replace("*", r"\*") for line in lines]
+    """Show the preformatted lines of a help text, which sphinx-click prefixes with a bar, as code."""
+    lines[:] = [f"| ``{line[2:].strip()}``" if line.startswith("| ") else line for line in lines]
 
 
 def setup(app: Sphinx) -> dict[str, bool]:

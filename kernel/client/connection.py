@@ -288,7 +288,7 @@ class Mesh:
 
         Parameters
         ----------
-        task : Future, Job or key
+        task : Future, Job or Key
             The task. A job stands for its first task.
 
         Returns

@@ -351,7 +351,7 @@ def why(task: TaskReference) -> Placement:
 
     Parameters
     ----------
-    task : Future, Job or key
+    task : Future, Job or Key
         The task. A job stands for its first task.
 
     Returns
@@ -378,7 +378,7 @@ def executions(task: TaskReference) -> Executions:
 
     Parameters
     ----------
-    task : Future, Job or key
+    task : Future, Job or Key
         The task. A job stands for its first task.
 
     Returns
