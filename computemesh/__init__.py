@@ -13,7 +13,7 @@ Examples
 from collections.abc import Callable
 from functools import cache
 
-__version__ = "0.1.0"
+from computemesh._version import __version__
 
 __all__ = [
     "Executor",

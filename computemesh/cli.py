@@ -10,7 +10,7 @@ from typing import Any
 
 import click
 
-from computemesh import __version__
+from computemesh._version import __version__
 from computemesh.exceptions import ComputeMeshError
 from computemesh.utils.cli_options import with_log_level
 

@@ -13,7 +13,7 @@ from functools import partial
 from pathlib import Path
 from random import Random
 
-from computemesh import __version__
+from computemesh._version import __version__
 from computemesh.models.node import NodeInfo, Sample
 from computemesh.net import wake_on_lan
 from computemesh.node_agent.availability.controller import AvailabilityConfig, AvailabilityController, current_time

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
-from computemesh import __version__
+from computemesh._version import __version__
 from computemesh.exceptions import AuthenticationError, DriverError, DriverUnreachableError, RequestRejectedError
 from computemesh.net import discovery
 from computemesh.net.address import format_address, is_loopback, parse_address

@@ -13,7 +13,7 @@ from typing import Any, get_type_hints
 
 import msgspec
 
-from computemesh import __version__
+from computemesh._version import __version__
 from computemesh.models.node import Node
 from computemesh.protocol.base import Message
 from computemesh.security.allowlist import AllowlistUpdate

@@ -359,7 +359,7 @@ def msi(file: Path, home: Path | None) -> None:
 
     msiexec /i computemesh.msi TOKEN=ID.SECRET
     """
-    from computemesh import __version__
+    from computemesh._version import __version__
     from computemesh.driver.deploy.installer import build_wheel
     from computemesh.driver.deploy.msi import build_msi
     from computemesh.exceptions import ConfigurationError

@@ -27,7 +27,7 @@ from pathlib import Path
 from urllib.parse import urlparse
 from urllib.request import url2pathname
 
-from computemesh import __version__
+from computemesh._version import __version__
 from computemesh.driver.auth.tokens import RateLimiter
 from computemesh.exceptions import ComputeMeshError, ConfigurationError, RequestRejectedError
 from computemesh.net.api_client import local_versions

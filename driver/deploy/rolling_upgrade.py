@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Any
 
-from computemesh import __version__
+from computemesh._version import __version__
 from computemesh.driver.deploy.installer import InstallerService
 from computemesh.driver.nodes.registry import ConnectedAgents
 from computemesh.driver.nodes.service import NodeService

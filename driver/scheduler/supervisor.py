@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from computemesh import __version__
+from computemesh._version import __version__
 from computemesh.driver.scheduler.process import SchedulerProcess
 from computemesh.exceptions import RequestRejectedError
 from computemesh.models.node import Node

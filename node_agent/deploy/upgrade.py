@@ -19,7 +19,8 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import NoReturn
 
-from computemesh import __version__, config
+from computemesh import config
+from computemesh._version import __version__
 from computemesh.exceptions import ComputeMeshError, ConfigurationError, DriverUnreachableError
 from computemesh.net.address import parse_address
 from computemesh.node_agent.deploy.install import current_installation, get_executable

@@ -1,9 +1,11 @@
-"""Imports are fast, and the wheel lists every package. import-linter checks the layers."""
+"""Imports are fast and acyclic, and the wheel lists every package. import-linter checks the layers."""
 
 import subprocess
 import sys
 import tomllib
+from graphlib import TopologicalSorter
 
+import grimp
 import pytest
 
 from tests.directories import REPOSITORY
@@ -17,6 +19,14 @@ def test_every_package_is_listed():
         for file in (REPOSITORY / directory).rglob("__init__.py")
     }
     assert set(settings["packages"]) == packages
+
+
+def test_no_import_cycles():
+    """The graph includes imports inside functions and under ``TYPE_CHECKING``."""
+    graph = grimp.build_graph("computemesh", cache_dir=None)
+    assert "computemesh.driver.core" in graph.modules, "The symbolic links in computemesh/ are missing."
+    imports = {module: graph.find_modules_directly_imported_by(module) for module in graph.modules}
+    TopologicalSorter(imports).prepare()  # raises CycleError, which lists the modules
 
 
 def test_import_is_lightweight():

@@ -54,7 +54,7 @@ def with_version(files: Mapping[str, bytes], new_version: str) -> dict[str, byte
     }
     for name, old, new in (
         (f"computemesh-{new_version}.dist-info/METADATA", f"\nVersion: {old_version}\n", f"\nVersion: {new_version}\n"),
-        ("computemesh/__init__.py", f'__version__ = "{old_version}"', f'__version__ = "{new_version}"'),
+        ("computemesh/_version.py", f'__version__ = "{old_version}"', f'__version__ = "{new_version}"'),
     ):
         assert old.encode() in renamed[name]
         renamed[name] = renamed[name].replace(old.encode(), new.encode(), 1)

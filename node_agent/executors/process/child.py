@@ -30,8 +30,8 @@ from computemesh.node_agent.executors.process.channel import (
     unpack,
     write_frame,
 )
-from computemesh.node_agent.executors.process.forkserver import uses_deferred_modules
 from computemesh.node_agent.executors.process.output import LogForwarder
+from computemesh.node_agent.executors.process.preload import uses_deferred_modules
 from computemesh.node_agent.platforms.processes import get_peak_memory, reset_peak_memory
 from computemesh.utils.time import install_steady_clock
 

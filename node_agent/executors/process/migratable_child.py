@@ -14,7 +14,7 @@ from pathlib import Path
 
 from computemesh.node_agent.executors.process.channel import HOME_DIR, TMP_DIR, TaskFileChannel
 from computemesh.node_agent.executors.process.child import serve
-from computemesh.node_agent.executors.process.forkserver import get_preload_modules, preload
+from computemesh.node_agent.executors.process.preload import get_preload_modules, preload
 
 
 def main() -> None:

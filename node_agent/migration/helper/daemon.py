@@ -23,7 +23,7 @@ from typing import NoReturn
 
 import msgspec
 
-from computemesh import __version__
+from computemesh._version import __version__
 from computemesh.node_agent.migration import MigrationError
 from computemesh.node_agent.migration.container import mounts
 from computemesh.node_agent.migration.container.mounts import ContainerConfig

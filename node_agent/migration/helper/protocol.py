@@ -6,7 +6,7 @@ from enum import StrEnum
 
 import msgspec
 
-from computemesh import __version__
+from computemesh._version import __version__
 from computemesh.protocol.base import Message
 
 MAX_MESSAGE_SIZE = 2**17
