@@ -23,7 +23,6 @@ from computemesh.scheduler_plugin.compat.signatures import check_compatibility
 from computemesh.scheduler_plugin.diagnostics.job_progress import JobTracker
 from computemesh.scheduler_plugin.hooks import Hook
 from computemesh.scheduler_plugin.placement.speed_model import MIN_OBSERVED_RUNTIME, SpeedModel
-from computemesh.scheduler_plugin.server.auth import ClientUsers
 from computemesh.scheduler_plugin.subsystems import (
     DiagnosticsSubsystem,
     LifecycleSubsystem,
@@ -31,6 +30,7 @@ from computemesh.scheduler_plugin.subsystems import (
     PluginContext,
     RecoverySubsystem,
 )
+from computemesh.scheduler_plugin.users import ClientUsers
 from computemesh.scheduler_plugin.workers.registry import WorkerInfo, WorkerRegistry, parse_executors
 
 TICK_INTERVAL = 1.0

@@ -41,7 +41,7 @@ from computemesh.scheduler_plugin.recovery.result_replication import (
     ResultReplicator,
 )
 from computemesh.scheduler_plugin.recovery.speculation import SpeculationConfig, SpeculationPolicy
-from computemesh.scheduler_plugin.server.auth import ClientUsers
+from computemesh.scheduler_plugin.users import ClientUsers
 from computemesh.scheduler_plugin.workers.drain import NodeDrainer
 from computemesh.scheduler_plugin.workers.eligibility import EligibilityFilter
 from computemesh.scheduler_plugin.workers.external import HeartbeatReader

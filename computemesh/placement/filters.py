@@ -10,6 +10,7 @@ from dataclasses import dataclass
 
 from computemesh.models.node import HarvestState, Health, Node, TaskAllowlist
 from computemesh.models.requirements import Requirement
+from computemesh.utils.formatting import format_size
 
 _HARVEST_REASONS = {
     HarvestState.IN_USE: "is in use by its owner",
@@ -128,12 +129,3 @@ def _unmet_packages(required: tuple[str, ...], installed: dict[str, str] | None)
         elif not package.specifier.contains(version, prereleases=True):
             reasons.append(f"has {package.name} {version}, needs {package.specifier}")
     return reasons
-
-
-def format_size(nbytes: float) -> str:
-    """Format a number of bytes with a decimal unit, such as ``16 GB``."""
-    for unit in ("B", "kB", "MB", "GB"):
-        if nbytes < 1000:
-            return f"{nbytes:.3g} {unit}"
-        nbytes /= 1000
-    return f"{nbytes:.3g} TB"

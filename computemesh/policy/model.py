@@ -12,7 +12,6 @@ from operator import and_, attrgetter, or_
 from typing import Any
 
 from computemesh.exceptions import ConfigurationError
-from computemesh.placement.filters import format_size
 from computemesh.policy.schedule import Calendar, parse_calendar
 from computemesh.policy.values import (
     UNLIMITED,
@@ -30,6 +29,7 @@ from computemesh.policy.values import (
     parse_timezone,
     parse_windows,
 )
+from computemesh.utils.formatting import format_size
 
 # Sources of a setting
 BUILT_IN, DEFAULT, OWNER, CEILING = "built-in", "default", "owner", "ceiling"

@@ -1,12 +1,10 @@
-"""Text formatting of task attempts, shared by the CLI and the notebook client."""
+"""Text formatting of sizes, timestamps and task attempts."""
 
 from __future__ import annotations
 
 import time
 from collections.abc import Mapping
 from typing import Any
-
-from computemesh.placement.filters import format_size
 
 COLUMNS = ("node", "started", "duration", "CPU", "peak memory", "time lost", "outcome")
 
@@ -16,6 +14,15 @@ _OUTCOME_LABELS = {
     "superseded": "superseded by a faster attempt",
     "assigned": "assigned, not yet reported as running",
 }
+
+
+def format_size(nbytes: float) -> str:
+    """Format a number of bytes with a decimal unit, such as ``16 GB``."""
+    for unit in ("B", "kB", "MB", "GB"):
+        if nbytes < 1000:
+            return f"{nbytes:.3g} {unit}"
+        nbytes /= 1000
+    return f"{nbytes:.3g} TB"
 
 
 def format_timestamp(seconds: float) -> str:

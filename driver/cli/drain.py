@@ -19,7 +19,7 @@ T = TypeVar("T")
 
 def format_progress(progress: Mapping[str, int]) -> str:
     """Describe the tasks and results that remain on the node."""
-    from computemesh.placement.filters import format_size
+    from computemesh.utils.formatting import format_size
 
     running, remaining = progress["running"], progress["left"]
     tasks = f"{running} task{'s' * (running != 1)} to finish or migrate"

@@ -11,8 +11,7 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from computemesh.placement.filters import format_size
-from computemesh.utils.formatting import COLUMNS, format_attempt, format_recovery, format_timestamp
+from computemesh.utils.formatting import COLUMNS, format_attempt, format_recovery, format_size, format_timestamp
 
 _HEALTH_STYLE = {"alive": "green", "suspected": "yellow", "dead": "red"}
 _SCORE_COMPONENTS = ("cpu", "memory", "gpu", "reliability", "network", "battery", "idleness")

@@ -19,7 +19,7 @@ from computemesh.kernel.remote.context import FILES_KEY, InputFile, RunFiles
 from computemesh.kernel.serialization.blobs import hash_content
 from computemesh.kernel.serialization.modules import IGNORED_DIRECTORIES
 from computemesh.kernel.serialization.pickler import Packed, Packer
-from computemesh.placement.filters import format_size
+from computemesh.utils.formatting import format_size
 
 if TYPE_CHECKING:
     from computemesh.kernel.client.connection import Mesh

@@ -9,9 +9,8 @@ from html import escape
 from typing import Any, SupportsIndex, overload
 
 from computemesh.kernel.remote.context import format_worker_name
-from computemesh.placement.filters import format_size
 from computemesh.security.credentials import Identity
-from computemesh.utils.formatting import COLUMNS, format_attempt
+from computemesh.utils.formatting import COLUMNS, format_attempt, format_size
 
 REFRESH_DURATION = 120.0
 """Seconds for which a notebook keeps its latest node table up to date."""

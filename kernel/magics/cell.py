@@ -23,19 +23,19 @@ from computemesh.exceptions import (
     NotConnectedError,
     SerializationError,
 )
-from computemesh.kernel.client.connection import Mesh, get_mesh
-from computemesh.kernel.client.submit import warn_if_cannot_migrate
-from computemesh.kernel.client.upload_cache import Uploader
-from computemesh.kernel.client.uploads import collect_uploads, with_files
-from computemesh.kernel.display.renderers import create_background_renderer, create_renderer
-from computemesh.kernel.display.stream import Renderer, get_output_topic
-from computemesh.kernel.magics.analysis import (
+from computemesh.kernel.analysis import (
     CellNames,
     analyze_cell,
     find_mutated_names,
     format_mutation_warning,
     parse_target_names,
 )
+from computemesh.kernel.client.connection import Mesh, get_mesh
+from computemesh.kernel.client.submit import warn_if_cannot_migrate
+from computemesh.kernel.client.upload_cache import Uploader
+from computemesh.kernel.client.uploads import collect_uploads, with_files
+from computemesh.kernel.display.renderers import create_background_renderer, create_renderer
+from computemesh.kernel.display.stream import Renderer, get_output_topic
 from computemesh.kernel.magics.arguments import CellArguments, format_help, parse_line, select_workers
 from computemesh.kernel.magics.execution import CellExecution
 from computemesh.kernel.magics.failures import build_exception

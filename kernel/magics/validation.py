@@ -16,14 +16,14 @@ from types import CodeType, FunctionType
 from typing import Any, cast
 
 from computemesh.exceptions import SerializationError
-from computemesh.kernel.magics.analysis import analyze_cell, referenced_globals
+from computemesh.kernel.analysis import analyze_cell, referenced_globals
 from computemesh.kernel.magics.handle import MeshJob
 from computemesh.kernel.remote.source import InvalidCellError
 from computemesh.kernel.serialization.blobs import MIN_BLOB_SIZE
 from computemesh.kernel.serialization.modules import find_imports, local_modules_by_value
 from computemesh.kernel.serialization.pickler import Packed, Packer, Part, pack
 from computemesh.kernel.serialization.process_bound import is_database, is_lock
-from computemesh.placement.filters import format_size
+from computemesh.utils.formatting import format_size
 
 logger = logging.getLogger(__name__)
 

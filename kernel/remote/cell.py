@@ -18,8 +18,8 @@ from functools import lru_cache
 from importlib import import_module
 from typing import Any
 
+from computemesh.kernel.analysis import CellNames
 from computemesh.kernel.checkpoint.api import start_run
-from computemesh.kernel.magics.analysis import CellNames
 from computemesh.kernel.remote.capture import capture_output, shared_capture
 from computemesh.kernel.remote.context import FILES_KEY, InterruptScope, in_own_process, in_working_directory, node_name
 from computemesh.kernel.remote.hooks import create_cell_builtins

@@ -11,7 +11,7 @@ from functools import lru_cache
 from types import CodeType
 from typing import cast
 
-from computemesh.kernel.magics.analysis import parse_target_names
+from computemesh.kernel.analysis import parse_target_names
 
 VALUE_KEY = "__mesh_value__"
 """Variable to which a compiled cell assigns the value of its last expression."""

@@ -33,7 +33,7 @@ from typing import SupportsIndex
 import cloudpickle
 
 from computemesh.exceptions import SerializationError
-from computemesh.placement.filters import format_size
+from computemesh.utils.formatting import format_size
 
 logger = logging.getLogger(__name__)
 

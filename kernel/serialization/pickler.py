@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any
 
 import cloudpickle
 
-from computemesh.kernel.magics.analysis import assigned_globals, referenced_globals
+from computemesh.kernel.analysis import assigned_globals, referenced_globals
 from computemesh.kernel.serialization.blobs import MIN_BLOB_SIZE
 from computemesh.kernel.serialization.modules import activate, find_imports, has_imports, local_modules_by_value
 from computemesh.kernel.serialization.wrappers import reduce_wrapper

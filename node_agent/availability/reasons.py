@@ -22,8 +22,8 @@ from computemesh.node_agent.availability.state_machine import (
     get_clear_delay,
     get_idle_threshold,
 )
-from computemesh.placement.filters import format_size
 from computemesh.policy.model import Policy
+from computemesh.utils.formatting import format_size
 
 RECOVERING = {
     Cause.LOAD: "the owner's CPU usage was recently high",

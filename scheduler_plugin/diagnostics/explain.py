@@ -9,10 +9,11 @@ from dask.typing import Key
 
 from computemesh.models.node import Node
 from computemesh.models.requirements import Requirement
-from computemesh.placement.filters import format_size, unmet_requirements
+from computemesh.placement.filters import unmet_requirements
 from computemesh.placement.scoring import NodeScore
 from computemesh.protocol.codec import to_builtins
 from computemesh.scheduler_plugin.placement.resources import FreeResources, describe_shortage, try_reserve
+from computemesh.utils.formatting import format_size
 
 PlacementRecord = tuple[str, tuple[float, ...], float, float, int]
 """Node, score components, penalty in seconds, Unix time, and number of workers compared.

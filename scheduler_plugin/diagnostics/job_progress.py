@@ -29,7 +29,7 @@ from computemesh.models.jobs import find_source_cell, parse_job_record
 from computemesh.scheduler_plugin.diagnostics.attempt_history import AttemptHistory, AttemptOutcome
 from computemesh.scheduler_plugin.diagnostics.explain import PlacementHistory
 from computemesh.scheduler_plugin.recovery.attempts import DuplicateAttempts
-from computemesh.scheduler_plugin.server.auth import ClientUsers
+from computemesh.scheduler_plugin.users import ClientUsers
 
 MAX_JOBS = 500
 JOB_RETENTION = 600.0

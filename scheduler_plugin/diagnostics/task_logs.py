@@ -15,7 +15,7 @@ from distributed.scheduler import Scheduler
 
 from computemesh.runtime.output import MAX_LOG_CHARACTERS, parse_log_event
 from computemesh.scheduler_plugin.recovery.attempts import DuplicateAttempts
-from computemesh.scheduler_plugin.server.auth import ClientUsers
+from computemesh.scheduler_plugin.users import ClientUsers
 
 logger = logging.getLogger("computemesh.scheduler_plugin")
 

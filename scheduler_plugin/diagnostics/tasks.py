@@ -37,7 +37,7 @@ from computemesh.scheduler_plugin.placement.speed_model import MIN_OBSERVED_RUNT
 from computemesh.scheduler_plugin.recovery.attempts import DuplicateAttempts, uses_process_executor
 from computemesh.scheduler_plugin.recovery.checkpoints import get_progress
 from computemesh.scheduler_plugin.recovery.speculation import SpeculationPolicy
-from computemesh.scheduler_plugin.server.auth import ClientUsers
+from computemesh.scheduler_plugin.users import ClientUsers
 from computemesh.scheduler_plugin.workers.registry import WorkerRegistry
 from computemesh.security.certificates import Role, get_comm_peer
 

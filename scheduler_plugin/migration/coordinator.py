@@ -44,7 +44,7 @@ from computemesh.scheduler_plugin.placement.queue import EventReporter
 from computemesh.scheduler_plugin.recovery.attempts import DuplicateAttempts, uses_process_executor
 from computemesh.scheduler_plugin.recovery.checkpoints import CheckpointTracker
 from computemesh.scheduler_plugin.recovery.speculation import SpeculationPolicy
-from computemesh.scheduler_plugin.server.auth import ClientUsers, notify_clients
+from computemesh.scheduler_plugin.users import ClientUsers, notify_clients
 from computemesh.scheduler_plugin.workers.registry import WorkerInfo, WorkerRegistry
 
 MAX_MIGRATIONS_PER_NODE = 2

@@ -34,7 +34,7 @@ from computemesh.scheduler_plugin.compat.adapter import SchedulerAdapter
 from computemesh.scheduler_plugin.placement.constraints import ConstraintClass, ConstraintIndex
 from computemesh.scheduler_plugin.placement.queue import EventReporter
 from computemesh.scheduler_plugin.recovery.checkpoints import CheckpointRecord, authenticate_worker, select_retained
-from computemesh.scheduler_plugin.server.auth import notify_clients
+from computemesh.scheduler_plugin.users import notify_clients
 from computemesh.scheduler_plugin.workers.registry import WorkerInfo, WorkerRegistry
 
 INITIAL_DELAY = 60.0

@@ -24,7 +24,7 @@ from computemesh.scheduler_plugin.compat.adapter import SchedulerAdapter
 from computemesh.scheduler_plugin.compat.task_state import get_priority
 from computemesh.scheduler_plugin.diagnostics.explain import explain_unschedulable
 from computemesh.scheduler_plugin.placement.constraints import BlockedTask, ConstraintClass, ConstraintIndex
-from computemesh.scheduler_plugin.server.auth import ClientUsers
+from computemesh.scheduler_plugin.users import ClientUsers
 from computemesh.scheduler_plugin.workers.registry import WorkerRegistry
 
 logger = logging.getLogger("computemesh.scheduler_plugin")

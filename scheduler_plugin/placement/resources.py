@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 
 from computemesh.models.node import NodeInfo
 from computemesh.models.requirements import Requirement
-from computemesh.placement.filters import format_size
+from computemesh.utils.formatting import format_size
 
 _EPSILON = 1e-9
 

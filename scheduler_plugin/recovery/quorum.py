@@ -18,7 +18,6 @@ from distributed.scheduler import Scheduler, TaskState
 
 from computemesh.exceptions import ComputeMeshError, QuorumError
 from computemesh.models.task_options import Comparator, SerializedComparator, serialize_comparator
-from computemesh.placement.filters import format_size
 from computemesh.scheduler_plugin.compat import task_state
 from computemesh.scheduler_plugin.compat.adapter import SchedulerAdapter, WorkerMessage
 from computemesh.scheduler_plugin.compat.task_state import get_worker
@@ -28,6 +27,7 @@ from computemesh.scheduler_plugin.placement.queue import EventReporter
 from computemesh.scheduler_plugin.recovery.attempts import DuplicateAttempts
 from computemesh.scheduler_plugin.recovery.speculation import SpeculationPolicy
 from computemesh.scheduler_plugin.workers.registry import WorkerRegistry
+from computemesh.utils.formatting import format_size
 
 logger = logging.getLogger("computemesh.scheduler_plugin")
 

@@ -7,7 +7,7 @@ import types
 
 import pytest
 
-from computemesh.kernel.magics.analysis import analyze_cell, find_mutated_names
+from computemesh.kernel.analysis import analyze_cell, find_mutated_names
 
 
 class CustomContainer:

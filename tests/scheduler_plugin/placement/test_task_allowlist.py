@@ -12,7 +12,7 @@ from distributed import Client
 
 from computemesh.models.node import ALLOW_ALL_TASKS, TaskAllowlist
 from computemesh.placement.filters import allowlist_violation
-from computemesh.scheduler_plugin.server.auth import ClientUsers
+from computemesh.scheduler_plugin.users import ClientUsers
 from computemesh.security.certificates import Peer, Role
 from computemesh.testing import async_wait_for
 from computemesh.testing.waiting import DEFAULT_TIMEOUT

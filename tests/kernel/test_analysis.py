@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from computemesh.kernel.magics import analysis
-from computemesh.kernel.magics.analysis import analyze_cell, parse_target_names
+from computemesh.kernel import analysis
+from computemesh.kernel.analysis import analyze_cell, parse_target_names
 
 CONSTRUCTS = {
     "plain read": ("a + b", "a b", "", ""),
