@@ -15,6 +15,7 @@ from computemesh.placement.scoring import NodeScore
 from computemesh.protocol.codec import to_builtins
 from computemesh.protocol.dask_extensions import SIGNAL_TASK_OP
 from computemesh.scheduler_plugin.compat.adapter import SchedulerAdapter
+from computemesh.scheduler_plugin.diagnostics.dashboard import render_dask_metrics
 from computemesh.scheduler_plugin.diagnostics.explain import (
     PlacementHistory,
     PlacementRecord,
@@ -34,7 +35,6 @@ from computemesh.scheduler_plugin.placement.constraints import (
 )
 from computemesh.scheduler_plugin.placement.queue import summarize_demand
 from computemesh.scheduler_plugin.recovery.checkpoints import describe_progress
-from computemesh.scheduler_plugin.server.dashboard import render_dask_metrics
 from computemesh.scheduler_plugin.workers.registry import WorkerInfo, WorkerRegistry
 
 SIGNALS = ("interrupt", "kill")

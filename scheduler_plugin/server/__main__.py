@@ -18,8 +18,8 @@ from distributed import Scheduler
 
 from computemesh import config
 from computemesh.exceptions import ComputeMeshError
+from computemesh.scheduler_plugin.diagnostics.dashboard import DaskDashboardServer
 from computemesh.scheduler_plugin.plugin import MeshPlugin
-from computemesh.scheduler_plugin.server.dashboard import DaskDashboardServer
 from computemesh.scheduler_plugin.server.driver_connection import LOG_FORMAT, DriverLink
 from computemesh.scheduler_plugin.server.garbage_collection import collect_when_idle
 from computemesh.scheduler_plugin.users import DelegationHandler

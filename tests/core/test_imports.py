@@ -22,8 +22,8 @@ def test_every_package_is_listed():
 
 
 def test_no_import_cycles():
-    """The graph includes imports inside functions and under ``TYPE_CHECKING``."""
-    graph = grimp.build_graph("computemesh", cache_dir=None)
+    """The graph includes imports inside functions. Imports under ``TYPE_CHECKING`` never run."""
+    graph = grimp.build_graph("computemesh", exclude_type_checking_imports=True, cache_dir=None)
     assert "computemesh.driver.core" in graph.modules, "The symbolic links in computemesh/ are missing."
     imports = {module: graph.find_modules_directly_imported_by(module) for module in graph.modules}
     TopologicalSorter(imports).prepare()  # raises CycleError, which lists the modules
