@@ -140,7 +140,7 @@ def test_connect_error_has_no_traceback(notebook):
     with dask.config.set({"computemesh.notebook.connect-timeout": "0.2 s"}):
         reply = notebook.cell("%mesh connect tcp://127.0.0.1:1")
     assert "Cannot connect to a Dask scheduler at tcp://127.0.0.1:1" in reply.out
-    assert "line_magic" not in reply.out
+    assert "run_command" not in reply.out, "internal frames are hidden"
 
 
 def test_cancel_by_number(notebook):
