@@ -18,7 +18,7 @@ import pytest
 
 from computemesh.node_agent.migration import MigrationError
 from computemesh.node_agent.migration.container.mounts import DEFAULT_TASK_UID
-from computemesh.node_agent.migration.helper import install
+from computemesh.node_agent.migration.helper import access, install
 from computemesh.node_agent.migration.helper.access import (
     MAX_CONNECTIONS_PER_USER,
     has_submounts,
@@ -140,6 +140,13 @@ def test_reinstall_and_uninstall(as_user: RunAs) -> None:
             f"disable --now {install.UNIT_NAME}", "daemon-reload",
         ],
     }  # fmt: skip
+
+
+@pytest.mark.parametrize(("filters", "own_filters", "expected"), [(0, 0, False), (1, 1, False), (2, 1, True)])
+def test_sandboxed_caller(monkeypatch: pytest.MonkeyPatch, filters: int, own_filters: int, expected: bool) -> None:
+    caller = access.Caller(os.getppid(), 1000, 1000)
+    monkeypatch.setattr(access, "_count_seccomp_filters", {caller.pid: filters, os.getpid(): own_filters}.get)
+    assert caller.is_sandboxed() is expected
 
 
 def test_caller_and_mount_target_rules() -> None:
