@@ -133,11 +133,11 @@ class TamperingStream(RecordStream):
 
 async def migrate_post_copy(home: Path) -> dict[str, Any]:
     """Migrate with post-copy: with corrupted pages, normally, and with a source that exits."""
-    authority, original_relay, exit_reasons = Authority(), protocol.follow, {}
+    authority, original_relay, exit_reasons = Authority(), protocol.relay_pages, {}
     first_node, second_node = [await Node(home, authority, name).open(SHARED) for name in ("source", "target")]
     task = await start_task(first_node, compute, 100)
     name, remaining = task.name, first_node.manager.registry.processes[task.name]
-    protocol.follow = lambda stream, pages: original_relay(stream, TamperingStream(pages._socket, HELPER_PEER))
+    protocol.relay_pages = lambda stream, pages: original_relay(stream, TamperingStream(pages._socket, HELPER_PEER))
     start_migration(first_node, second_node, name, post_copy=True)
     await second_node.expect_phase("failed")
     await second_node.wait_for_cleanup(name)
@@ -146,7 +146,7 @@ async def migrate_post_copy(home: Path) -> dict[str, Any]:
     await async_wait_for(
         lambda: not remaining.transfer_id and get_process_state(remaining.pid) not in "Tt", "the source to resume"
     )
-    protocol.follow, remaining.post_copy_attempted = original_relay, False
+    protocol.relay_pages, remaining.post_copy_attempted = original_relay, False
     start_migration(first_node, second_node, name, post_copy=True)
     post_copy = (await second_node.expect_phase("arrived")).data["post_copy"]
     result = await finish_task(await adopt(first_node, second_node, name))
