@@ -18,7 +18,7 @@ class EventLog:
         self.term = journal.start_term()
         self.state = journal.replay(ClusterState())
         self._retention = config.get_seconds("driver.event-retention")
-        self._subscribers: set[Callable[[JournalRecord], None]] = set()
+        self._subscribers: dict[Callable[[JournalRecord], None], None] = {}
 
     def record(self, kind: str, text: str, node: str = "", **data: object) -> JournalRecord:
         """Record an event durably. `kind` must be listed in `event_kinds`."""
@@ -29,9 +29,12 @@ class EventLog:
         return record
 
     def subscribe(self, callback: Callable[[JournalRecord], None]) -> Callable[[], None]:
-        """Call `callback` with each new record. Return a function that unsubscribes."""
-        self._subscribers.add(callback)
-        return lambda: self._subscribers.discard(callback)
+        """Call `callback` with each new record. Return a function that unsubscribes.
+
+        Callbacks run in subscription order, so the scheduler gets certificate changes before any client connection.
+        """
+        self._subscribers[callback] = None
+        return lambda: self._subscribers.pop(callback, None)
 
     def newest(self, count: int, node: str = "") -> list[JournalRecord]:
         """Return the newest `count` records, oldest first, optionally of one node."""
