@@ -2,8 +2,8 @@
 
 The ComputeMesh home directory contains::
 
-    admin/      created by `mesh up`, or by `mesh login` with an admin token
-    user/       created by `mesh login`
+    admin/      created by `mesh up`
+    user/       created by `mesh login`, with a user or admin token
     node/       created by `mesh join`
     driver/     the driver's CA, certificate and journal
     scheduler/  the scheduler's identity, issued and renewed by the driver

@@ -1,4 +1,4 @@
-"""The administrator's defaults and limits for sharing policies, from ``policy.toml`` in the driver's home."""
+"""The administrator's defaults and limits for sharing policies, from ``HOME/driver/policy.toml``."""
 
 from __future__ import annotations
 

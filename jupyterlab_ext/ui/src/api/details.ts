@@ -1,4 +1,4 @@
-/** Response types of `/v1/details/<kind>`. See driver/api/dashboard.py. */
+/** Response types of `/v1/details/<kind>`. See tasks.py and nodes.py in driver/api/. */
 
 import type { RunningTask } from './topics';
 
