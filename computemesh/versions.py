@@ -35,10 +35,7 @@ def check_versions(peer: Versions, driver: Versions) -> VersionMismatch:
             "Reinstall with the command that `mesh token create` prints."
         )
     if peer.protocol != driver.protocol:
-        return VersionMismatch(
-            f"Protocol version {peer.protocol} does not match the driver's {driver.protocol}. "
-            "Reinstall with the command that `mesh token create` prints."
-        )
+        return VersionMismatch(format_protocol_mismatch(peer.protocol, driver.protocol))
     if peer.distributed != driver.distributed:
         return VersionMismatch(
             f"distributed {peer.distributed} does not match the driver's {driver.distributed}. "
@@ -46,6 +43,14 @@ def check_versions(peer: Versions, driver: Versions) -> VersionMismatch:
             upgradable=True,
         )
     return VersionMismatch()
+
+
+def format_protocol_mismatch(peer: int, driver: int) -> str:
+    """Return the error for a peer with another protocol version. It must fit in a WebSocket close reason."""
+    return (
+        f"Protocol version {peer} does not match the driver's {driver}. "
+        "Reinstall with the command that `mesh token create` prints."
+    )
 
 
 def within_version_skew(left: str, right: str) -> bool:

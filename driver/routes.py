@@ -9,7 +9,7 @@ from tornado import web
 
 from computemesh.dashboard.bokeh_proxy import PLOT_PAGE_ROUTE, PLOT_SOCKET_ROUTE
 from computemesh.driver.api.base import MAX_BODY_SIZE, ApiHandler, NotFoundHandler
-from computemesh.driver.api.certificates import EnrollHandler, RenewHandler, RevokeHandler
+from computemesh.driver.api.certificates import EnrollHandler, OutdatedEnrollHandler, RenewHandler, RevokeHandler
 from computemesh.driver.api.events import EventsHandler
 from computemesh.driver.api.install import InstallScriptHandler, UpgradeHandler, WheelHandler
 from computemesh.driver.api.metrics import MetricsHandler
@@ -48,6 +48,7 @@ def create_api_application(driver: Driver, endpoint: DashboardEndpoint | None) -
     events, nodes, scheduler = driver.events, driver.nodes, driver.scheduler
     routes: list[Route] = [
         (r"/v1/enroll", EnrollHandler, {}),
+        (r"/v1/enrol", OutdatedEnrollHandler, {}),
         (r"/v1/renew", RenewHandler, {}),
         (r"/v1/revoke", RevokeHandler, {"agents": driver.agents}),
         (r"/v1/tokens", TokensHandler, {"installer": driver.installer}),

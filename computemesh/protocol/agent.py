@@ -29,6 +29,12 @@ WORKER_DIED = "worker-died"
 # Agent to driver
 
 
+class HelloHeader(Message, frozen=True, kw_only=True, tag="hello"):
+    """The part of `Hello` that is the same in every protocol version."""
+
+    version: int
+
+
 class Hello(Message, frozen=True, kw_only=True, tag="hello"):
     """The first message of an agent on each connection."""
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from computemesh.driver.agents import AgentService
 from computemesh.driver.api.base import ADMIN_ROLES, MEMBER_ROLES, ApiHandler
+from computemesh.exceptions import RequestRejectedError
 
 
 class EnrollHandler(ApiHandler):
@@ -14,6 +15,19 @@ class EnrollHandler(ApiHandler):
     def post(self) -> None:
         """Exchange a token for a certificate."""
         self.write_json(self.auth.enroll(self.json_body(), self.remote_ip))
+
+
+class OutdatedEnrollHandler(ApiHandler):
+    """``/v1/enrol``: the enrollment path before protocol version 3."""
+
+    allowed_roles = None
+
+    def post(self) -> None:
+        """Tell the caller to upgrade. An unknown path would ask for a certificate instead."""
+        raise RequestRejectedError(
+            "This ComputeMesh is too old for the driver. Reinstall with the command that `mesh token create` prints.",
+            426,
+        )
 
 
 class RenewHandler(ApiHandler):

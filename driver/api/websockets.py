@@ -15,10 +15,11 @@ from computemesh.driver.scheduler.service import SchedulerService
 from computemesh.driver.state.event_log import EventLog
 from computemesh.driver.state.model import JournalRecord
 from computemesh.exceptions import ComputeMeshError, RequestRejectedError
-from computemesh.protocol.agent import AgentToDriver, Hello, Leave, Leaving, PolicyUpdate
-from computemesh.protocol.base import Message
+from computemesh.protocol.agent import AgentToDriver, Hello, HelloHeader, Leave, Leaving, PolicyUpdate
+from computemesh.protocol.base import PROTOCOL_VERSION, Message
 from computemesh.protocol.codec import decode_known, encode
 from computemesh.security.certificates import Role
+from computemesh.versions import format_protocol_mismatch
 
 logger = logging.getLogger(__name__)
 
@@ -123,6 +124,8 @@ class AgentSocket(AuthenticatedSocket):
     def on_message(self, message: str | bytes) -> None:
         """Handle a message. An invalid message closes the connection."""
         try:
+            if self._incarnation is None:
+                self._check_protocol(message)
             self._dispatch(decode_known(message, AgentToDriver))
         except ComputeMeshError as error:
             logger.warning("Rejected the agent of %s: %s", self.peer.name, error)
@@ -133,6 +136,12 @@ class AgentSocket(AuthenticatedSocket):
         super().on_close()
         if self._incarnation is not None:
             self.agents.disconnect(self.peer.name, self._incarnation, self, self._leave_reason)
+
+    def _check_protocol(self, message: str | bytes) -> None:
+        # The rest of the hello may not be decodable if the version differs.
+        header = decode_known(message, HelloHeader)
+        if header is not None and header.version != PROTOCOL_VERSION:
+            raise RequestRejectedError(format_protocol_mismatch(header.version, PROTOCOL_VERSION), 426)
 
     def _dispatch(self, message: Message | None) -> None:
         name = self.auth.check_not_revoked(self.peer).name

@@ -21,5 +21,5 @@ async def test_routes(tmp_path):
         assert arguments.get("use_session", False) == path.startswith("/ui/"), path
         if handler.allowed_roles is None:
             anonymous.add(handler.__name__)
-    assert anonymous == {"EnrollHandler", "InstallScriptHandler", "WheelHandler"}
+    assert anonymous == {"EnrollHandler", "OutdatedEnrollHandler", "InstallScriptHandler", "WheelHandler"}
     await driver.stop()

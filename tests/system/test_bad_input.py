@@ -10,6 +10,8 @@ import socket
 import ssl
 import subprocess
 import sys
+from contextlib import closing
+from http.client import HTTPSConnection
 from pathlib import Path
 
 import psutil
@@ -417,6 +419,23 @@ async def test_incompatible_agent_rejected(driver: MeshHarness, tmp_path, change
     assert message in connection.close_reason
 
 
+async def test_old_protocol_rejected(driver: MeshHarness, tmp_path):
+    hello = {"op": "hello", "version": 2, "incarnation": 1, "facts": {"name": "old"}}
+    connection = await connect_agent(driver, tmp_path, json.dumps(hello))
+    assert await connection.read_message() is None
+    assert connection.close_reason.startswith("Protocol version 2 does not match")
+    assert connection.close_reason.endswith("`mesh token create` prints.")
+
+
+def test_old_enrollment_rejected(driver: MeshHarness):
+    connection = HTTPSConnection(*parse_address(driver.address), context=ssl._create_unverified_context())
+    with closing(connection):
+        connection.request("POST", "/v1/enrol", "{}")
+        response = connection.getresponse()
+        assert response.status == 426
+        assert "too old for the driver" in json.load(response)["error"]
+
+
 async def test_dask_mismatch_is_unschedulable(driver: MeshHarness, tmp_path):
     from computemesh.protocol.agent import DriverToAgent
     from computemesh.protocol.codec import decode_known
@@ -428,8 +447,8 @@ async def test_dask_mismatch_is_unschedulable(driver: MeshHarness, tmp_path):
     connection.close()
 
 
-async def connect_agent(driver: MeshHarness, tmp_path, **changes):
-    """Connect as an agent and send `Hello`, with `changes` applied to the node info."""
+async def connect_agent(driver: MeshHarness, tmp_path, message: str = "", **changes):
+    """Connect as an agent and send `message`, or else a `Hello` with `changes` applied to the node info."""
     from tornado.httpclient import HTTPRequest
     from tornado.websocket import websocket_connect
 
@@ -452,5 +471,7 @@ async def connect_agent(driver: MeshHarness, tmp_path, **changes):
     }
     request = HTTPRequest(f"wss://{driver.address}/v1/agent", ssl_options=node.client_context((Role.DRIVER,)))
     connection = await websocket_connect(request)
-    await connection.write_message(encode(Hello(version=PROTOCOL_VERSION, incarnation=1, info=NodeInfo(**info))))
+    await connection.write_message(
+        message or encode(Hello(version=PROTOCOL_VERSION, incarnation=1, info=NodeInfo(**info)))
+    )
     return connection
