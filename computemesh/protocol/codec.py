@@ -14,7 +14,7 @@ T = TypeVar("T")
 _decoders: dict[object, msgspec.json.Decoder[Any]] = {}
 
 
-class _Envelope(msgspec.Struct):
+class _MessageHeader(msgspec.Struct):
     op: str
 
 
@@ -47,7 +47,7 @@ def decode_known(data: bytes | str, message_types: Any) -> Any:
     except DriverError:
         with contextlib.suppress(msgspec.DecodeError):
             known = {cls.__struct_config__.tag for cls in get_args(message_types)}
-            if msgspec.json.decode(data, type=_Envelope).op not in known:
+            if msgspec.json.decode(data, type=_MessageHeader).op not in known:
                 return None
         raise
 

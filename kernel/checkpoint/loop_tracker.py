@@ -64,8 +64,8 @@ class LoopState:
 
 
 @dataclass(frozen=True)
-class CheckpointRecord:
-    """The contents of a checkpoint."""
+class CheckpointContents:
+    """The loop positions and user state that a checkpoint stores."""
 
     run: int
     """Index of the cell run, if the task contains several."""
@@ -76,7 +76,7 @@ class CheckpointRecord:
 
     def __reduce__(self) -> tuple[object, ...]:
         state = None if self.state is None else [pickle.PickleBuffer(part) for part in self.state]
-        return CheckpointRecord, (self.run, self.path, state)
+        return CheckpointContents, (self.run, self.path, state)
 
 
 @dataclass(eq=False)
@@ -141,7 +141,7 @@ class LoopTracker:
     ) -> None:
         self._backend: CheckpointBackend = backend or _NullBackend()
         self._enabled, self._run, self._clock = backend is not None, run, clock
-        self._loaded_record: CheckpointRecord | None = previous._loaded_record if previous is not None else None
+        self._loaded_record: CheckpointContents | None = previous._loaded_record if previous is not None else None
         self._load_attempted: bool = backend is None or (previous is not None and previous._load_attempted)
         self._started_at = clock()
         self._saved_at, self._cost = self._started_at, 0.0
@@ -179,7 +179,7 @@ class LoopTracker:
             self._next_save = _NEVER
             return False
         root = self._loops[0]
-        self._save_record(CheckpointRecord(self._run, (replace(LoopState(0), finished=root.finished),), parts), now)
+        self._save_record(CheckpointContents(self._run, (replace(LoopState(0), finished=root.finished),), parts), now)
         return True
 
     def iterate(self, items: Iterable[T], interval: float | None, frame: FrameType) -> Iterator[T]:
@@ -277,7 +277,7 @@ class LoopTracker:
                 replace(parent.state or LoopState(parent.index), finished=parent.finished)
                 for parent in self._loops[:-1]
             ]
-            self._save_record(CheckpointRecord(self._run, (*parents, state)), now)
+            self._save_record(CheckpointContents(self._run, (*parents, state)), now)
             loop.saved = True
         if loop.has_children:
             loop.state = _copy_state(state)
@@ -307,7 +307,7 @@ class LoopTracker:
             self._warn(f"{error}. This loop will restart if its node leaves.", frame)
             return None
 
-    def _load_record(self) -> CheckpointRecord | None:
+    def _load_record(self) -> CheckpointContents | None:
         """Return the task's newest readable checkpoint, if it belongs to this run."""
         while not self._load_attempted:
             parts = self._backend.load()
@@ -343,7 +343,7 @@ class LoopTracker:
             self._next_save = self._saved_at + checkpoint_interval(self._saved_at - self._started_at, cost, interval)
         return now >= self._next_save
 
-    def _save_record(self, record: CheckpointRecord, start: float) -> None:
+    def _save_record(self, record: CheckpointContents, start: float) -> None:
         self._loaded_record = None
         self._backend.save(dump_parts(record))
         self._saved_at = self._clock()

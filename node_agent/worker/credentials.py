@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 DELEGATION_TIMEOUT = 30.0
 
 
-class DelegatedCredentials:
+class CredentialBroker:
     """Requests certificates with which task processes connect to the mesh as their user."""
 
     def __init__(self, worker: Worker) -> None:

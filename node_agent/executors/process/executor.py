@@ -59,7 +59,7 @@ from computemesh.node_agent.executors.process.outcomes import (
 )
 from computemesh.node_agent.executors.process.pool import REUSE_TIMEOUT, ForkedProcess, ReusePool, WarmPool
 from computemesh.node_agent.platforms.processes import get_peak_memory
-from computemesh.node_agent.worker.credentials import DelegatedCredentials
+from computemesh.node_agent.worker.credentials import CredentialBroker
 from computemesh.node_agent.worker.dask_compat import get_event_loop
 from computemesh.node_agent.worker.task_logs import TaskLogPlugin
 from computemesh.protocol.dask_extensions import (
@@ -238,7 +238,7 @@ class ProcessExecutor(Executor):
         self.running: dict[Key, TaskAttempt] = {}
         self.usage = UsageReporter(worker)
         self.counts = {"finished": 0, "failed": 0, "stopped": 0}
-        self._credentials = DelegatedCredentials(worker)
+        self._credentials = CredentialBroker(worker)
         self._threads = ThreadPoolExecutor(MAX_PROCESSES, thread_name_prefix="process")
         self.bind(worker)
 
