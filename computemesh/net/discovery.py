@@ -147,12 +147,12 @@ def _first_address(peer: Mapping[str, Any], port: int) -> list[str]:
     return [format_address(address, port) for address in peer.get("TailscaleIPs") or ()][:1]
 
 
-def _filter_listening(addresses: Iterable[str], timeout: float = PROBE_TIMEOUT) -> list[str]:
+def _filter_listening(addresses: Iterable[str]) -> list[str]:
     """Return the addresses that accept a TCP connection. No data is sent."""
 
     def is_listening(address: str) -> bool:
         try:
-            with socket.create_connection(parse_address(address), timeout=timeout):
+            with socket.create_connection(parse_address(address), timeout=PROBE_TIMEOUT):
                 return True
         except OSError:
             return False

@@ -32,9 +32,7 @@ class WorkerBusy(Message, frozen=True, kw_only=True, tag="busy"):
 
 
 class Paused(Message, frozen=True, kw_only=True, tag="paused"):
-    """The response to `Pause`, with the number of unstarted tasks returned to the scheduler."""
-
-    requeued: int
+    """The response to `Pause`, sent once the unstarted tasks are back with the scheduler."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -52,10 +52,11 @@ def restrict(
     writable: Iterable[str],
     devices: Iterable[str],
     abi: int,
-    scoped: bool = True,
     listable: Iterable[str] = (),
 ) -> None:
     """Restrict this thread and its future children to the given paths. Missing paths are ignored.
+
+    Signals and abstract socket connections to outside processes are blocked too, if the kernel supports it.
 
     Parameters
     ----------
@@ -65,13 +66,11 @@ def restrict(
         Paths in which files can be read and written, but not created or removed.
     abi
         The result of `version`.
-    scoped
-        Whether to block signals and abstract socket connections to outside processes, if the kernel supports it.
     listable
         Directories that can only be listed.
     """
     handled = all_rights(abi) if readable is not None else 0
-    scopes = SCOPE_ABSTRACT_SOCKETS | SCOPE_SIGNALS if scoped and abi >= SCOPES_SINCE else 0
+    scopes = SCOPE_ABSTRACT_SOCKETS | SCOPE_SIGNALS if abi >= SCOPES_SINCE else 0
     if not handled and not scopes:
         return
     call = ctypes.CDLL(None, use_errno=True).syscall

@@ -84,8 +84,8 @@ def find_source_tree(package: Distribution) -> Path | None:
     return Path(url2pathname(urlparse(origin["url"]).path))
 
 
-def read_installed_files(package: Distribution, prefix: Path | None = None) -> dict[str, bytes]:
-    """Return the files of an installed package by their path in the wheel. `prefix` defaults to `sys.prefix`."""
+def read_installed_files(package: Distribution) -> dict[str, bytes]:
+    """Return the files of an installed package by their path in the wheel."""
     files = {}
     for path in package.files or ():
         location = Path(str(path.locate())).resolve()
@@ -93,7 +93,7 @@ def read_installed_files(package: Distribution, prefix: Path | None = None) -> d
             continue
         name = path.as_posix()
         if name.startswith("../"):
-            relative = location.relative_to((prefix or Path(sys.prefix)).resolve())
+            relative = location.relative_to(Path(sys.prefix).resolve())
             if relative.parts[0] not in DATA_DIRECTORIES:
                 continue
             name = f"{PACKAGE_NAME}-{package.version}.data/data/{relative.as_posix()}"

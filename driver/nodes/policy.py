@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -10,8 +9,6 @@ from typing import Any
 from computemesh.exceptions import ConfigurationError
 from computemesh.policy.parser import parse_admin_policy, read_policy_file
 from computemesh.protocol.codec import to_builtins
-
-logger = logging.getLogger("computemesh.driver")
 
 
 class AdminPolicy:

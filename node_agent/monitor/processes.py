@@ -136,9 +136,8 @@ class ProcessExplorer:
         migration: MigrationManager,
         send: Callable[[Message], bool],
         set_paused: Callable[[bool], None],
-        clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        self._supervisor, self._send, self._set_paused, self._clock = supervisor, send, set_paused, clock
+        self._supervisor, self._send, self._set_paused = supervisor, send, set_paused
         self._resources, self._migration = resources, migration
         self._watch_deadline = float("-inf")
         self._task_processes: tuple[TaskProcessRef, ...] = ()
@@ -154,7 +153,7 @@ class ProcessExplorer:
         """Handle a command from the driver."""
         match command:
             case WatchProcesses(seconds=seconds):
-                self._watch_deadline = self._clock() + seconds
+                self._watch_deadline = time.monotonic() + seconds
             case OwnerCommand(request_id=number, pause=pause):
                 self._run_and_acknowledge(number, lambda: self._set_paused(pause))
             case ThrottleTask() if self._resources.pid is None or self._resources.suspended:
@@ -174,7 +173,7 @@ class ProcessExplorer:
 
     def update(self, members: list[TrackedProcess]) -> None:
         """Report the processes if a client is watching. Called once per sample."""
-        watched = self._clock() < self._watch_deadline
+        watched = time.monotonic() < self._watch_deadline
         if watched or self._throttled:
             self._supervisor.send(ListTaskProcesses())
         if watched:
@@ -184,7 +183,7 @@ class ProcessExplorer:
 
     def _send_process_list(self, members: list[TrackedProcess]) -> None:
         details = {member.pid: detail for member in members if (detail := inspect_process(member.pid)) is not None}
-        now, running = self._clock(), self._resolve_task_pids()
+        now, running = time.monotonic(), self._resolve_task_pids()
         infos = build_process_list(
             members,
             details,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -143,15 +143,11 @@ class Sampler:
         gpus: GpuMonitor,
         sources: Sequence[InputSource],
         disk: Path,
-        sysfs: Path = SYSFS,
-        clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._accounting = accounting
         self._gpus = gpus
         self._sources = sources
         self._disk = disk
-        self._sysfs = sysfs
-        self._clock = clock
         self._cores = psutil.cpu_count() or 1
         self._slow: _SlowMetrics | None = None
         self._slow_due = 0.0
@@ -163,7 +159,7 @@ class Sampler:
 
     def sample(self) -> Sample:
         """Take a sample."""
-        now = self._clock()
+        now = time.monotonic()
         if self._slow is None or now >= self._slow_due:
             self._slow, self._slow_due = self._read_slow_metrics(), now + SLOW_METRICS_INTERVAL
         slow, before = self._slow, self._previous
@@ -210,7 +206,7 @@ class Sampler:
         except OSError:
             disk_free = None
         users = tuple(sorted({user.name for user in psutil.users()}))
-        return _SlowMetrics(disk_free, read_battery(self._sysfs), read_max_temperature(self._sysfs), users)
+        return _SlowMetrics(disk_free, read_battery(SYSFS), read_max_temperature(SYSFS), users)
 
 
 def cpu_percent(before: float, after: float, seconds: float, cores: int) -> float:

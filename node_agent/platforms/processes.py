@@ -52,13 +52,6 @@ def walk_tree(root: int) -> Iterator[int]:
         stack.extend(list_children(pid))
 
 
-def walk_descendants(root: int) -> Iterator[int]:
-    """Yield the descendants of `root`, parents first."""
-    tree = walk_tree(root)
-    next(tree, None)
-    yield from tree
-
-
 def kill_tree(root: int) -> None:
     """Kill `root` and its descendants, including those in other process groups."""
     for pid in list(walk_tree(root)):

@@ -168,7 +168,8 @@ class _WorkerProcess:
                 self._verifier.update(message)
             case messages.Pause():
                 # Pause synchronously: if this process was suspended first, `Resume` is already the next message.
-                self._confirmation = asyncio.create_task(self._confirm_pause(pause_and_requeue(self._worker)))
+                pause_and_requeue(self._worker)
+                self._confirmation = asyncio.create_task(self._confirm_pause())
             case messages.Resume():
                 resume_worker(self._worker)
             case messages.CertificateRenewed() if self._credentials is not None:
@@ -182,9 +183,9 @@ class _WorkerProcess:
             case messages.Retire():
                 self._retiring.set()
 
-    async def _confirm_pause(self, requeued: int) -> None:
+    async def _confirm_pause(self) -> None:
         await flush_messages(self._worker)
-        self._channel.notify(messages.Paused(requeued=requeued))
+        self._channel.notify(messages.Paused())
 
     async def _report_task_count(self) -> None:
         reported = None

@@ -175,13 +175,10 @@ class DisplayMonitor:
     def __init__(
         self,
         names: tuple[str, ...] | None,
-        connect: Callable[[str, str], X11Source] = X11Source,
-        sockets: Path = X11_SOCKET_DIRECTORY,
         processes: Path = Path("/proc"),
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        self._names, self._connect, self._clock = names, connect, clock
-        self._sockets, self._processes = sockets, processes
+        self._names, self._processes, self._clock = names, processes, clock
         self.sources: list[X11Source] = []
         self._next_scan = float("-inf")
         self._retry_times: dict[str, float] = {}
@@ -224,14 +221,14 @@ class DisplayMonitor:
         if self._names is not None:
             return list(self._names)
         default = os.environ.get("DISPLAY", "")
-        local = list_displays(self._sockets)
+        local = list_displays(X11_SOCKET_DIRECTORY)
         return [*([default] if default and default not in local else []), *local]
 
     def _connect_all(self, displays: list[str]) -> None:
         xauthority = find_xauthority_files(self._processes)
         for display in displays:
             try:
-                self.sources.append(self._connect(display, xauthority.get(display, "")))
+                self.sources.append(X11Source(display, xauthority.get(display, "")))
             except (OSError, AttributeError):
                 logger.debug("Cannot connect to display %s", display, exc_info=True)
                 self._retry_times[display] = self._clock() + RETRY_INTERVAL
