@@ -13,8 +13,9 @@ import dask
 import pytest
 from hypothesis import settings
 
-from computemesh.sandbox.scheduler import ISOLATING, available_sandboxes
+from computemesh.sandbox.scheduler import ISOLATING
 from computemesh.testing.migration_service import private_migration_service
+from tests.sandboxes import available_sandboxes
 
 # Parallel test workers may ignore SIGINT, but some tests send it to their own process.
 signal.signal(signal.SIGINT, signal.default_int_handler)

@@ -233,12 +233,3 @@ def format_settings(settings: Mapping[str, PolicySetting]) -> dict[str, SettingR
 def build_policy(settings: Mapping[str, PolicySetting]) -> Policy:
     """Build a policy from the result of `resolve_settings`."""
     return Policy(**{name: setting.value for name, setting in settings.items()})
-
-
-def intersect_policies(left: Policy, right: Policy) -> Policy:
-    """Return the policy with the stricter value of each field."""
-    values: dict[str, Any] = {
-        field.attribute: field.stricter(getattr(left, field.attribute), getattr(right, field.attribute))
-        for field in FIELDS
-    }
-    return Policy(**values)

@@ -11,7 +11,6 @@ import sys
 import tempfile
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
-from functools import cache
 from pathlib import Path
 
 from computemesh.exceptions import ConfigurationError
@@ -178,32 +177,6 @@ def choose_sandbox(setting: str, home: Path, secrets: Iterable[Path] = ()) -> Sc
     if setting != AUTO:
         raise ConfigurationError(f"{explicit}, but {'; '.join(reasons)}. Set it to auto, or install what is missing")
     return replace(template, reason="; ".join(reasons))
-
-
-@cache
-def available_sandboxes() -> tuple[Layer, ...]:
-    """Return the sandbox layers that work for this user on this machine.
-
-    The first call starts a short Python process for each layer. The result is cached.
-
-    Returns
-    -------
-    tuple of Layer
-        Strongest first, without ``off``. Only the layers in `ISOLATING` hide files.
-
-    Examples
-    --------
-    >>> "bubblewrap" in available_sandboxes()  # doctest: +SKIP
-    True
-    """
-    working = []
-    with tempfile.TemporaryDirectory() as home:
-        for layer in (*ISOLATING, Layer.SECCOMP):
-            try:
-                working.append(choose_sandbox(layer, Path(home)).layer)
-            except ConfigurationError:
-                continue
-    return tuple(working)
 
 
 def _template(machine: SandboxSupport, home: Path, secrets: Iterable[Path]) -> SchedulerSandbox:

@@ -9,9 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from computemesh.sandbox.scheduler import ISOLATING, available_sandboxes
+from computemesh.sandbox.scheduler import ISOLATING
 from computemesh.security.certificates import Role
 from computemesh.testing import is_alive, wait_for
+from tests.sandboxes import available_sandboxes
 from tests.system.conftest import new_cluster
 
 ATTACKS = {

@@ -15,7 +15,6 @@ from computemesh.policy.model import (
     Policy,
     build_policy,
     format_settings,
-    intersect_policies,
     parse_field,
     parse_fields,
     resolve_settings,
@@ -212,6 +211,15 @@ def find_looser_fields(left: Policy, right: Policy) -> list[str]:
     if any(left.calendar.is_open(moment) and not right.calendar.is_open(moment) for moment in MOMENTS):
         names.append("calendar")
     return names
+
+
+def intersect_policies(left: Policy, right: Policy) -> Policy:
+    """Return the policy with the stricter value of each field."""
+    values = {
+        field.attribute: field.stricter(getattr(left, field.attribute), getattr(right, field.attribute))
+        for field in FIELDS
+    }
+    return Policy(**values)
 
 
 @given(policies, policies)

@@ -22,8 +22,8 @@ from computemesh.node_agent.resources.manager import ResourceManager
 from computemesh.node_agent.resources.sandbox import select_sandbox
 from computemesh.protocol.base import NodeEvent
 from computemesh.sandbox.layers import Layer
-from computemesh.sandbox.scheduler import available_sandboxes
 from computemesh.testing import async_wait_for
+from tests.sandboxes import available_sandboxes
 
 pytestmark = [pytest.mark.sandbox, pytest.mark.skipif(sys.platform != "linux", reason="needs a Linux sandbox")]
 

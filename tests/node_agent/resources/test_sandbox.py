@@ -22,12 +22,12 @@ from computemesh.node_agent.resources.sandbox import select_sandbox
 from computemesh.protocol.base import NodeEvent
 from computemesh.sandbox import landlock, scratch
 from computemesh.sandbox.layers import Layer, Sandbox, SandboxLimits, python_directories, work_directory
-from computemesh.sandbox.scheduler import available_sandboxes
 from computemesh.sandbox.selection import SandboxSupport, candidates
 from computemesh.testing import async_wait_for
 from tests.node_agent import hostile
 from tests.node_agent.hostile import DENIED
 from tests.node_agent.real_agent import REPOSITORY, AgentProcess, Mesh, running_mesh
+from tests.sandboxes import available_sandboxes
 
 SECRET = "owner-secret-token"
 LAYERS = [Layer.BUBBLEWRAP, Layer.LANDLOCK, Layer.SECCOMP]
