@@ -8,8 +8,9 @@ from __future__ import annotations
 import contextlib
 import json
 import sys
+from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 import click
 
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
     from computemesh.driver.core import Driver
     from computemesh.security.credentials import Identity
 
+T = TypeVar("T")
 
 PORT = click.IntRange(1, 65535)
 MIGRATION_TIMEOUT = 920.0
@@ -63,6 +65,13 @@ def ui(port: int | None, no_browser: bool, link: bool, home: Path | None) -> Non
         asyncio.run(serve_page(home_directory(home), port, on_ready))
 
 
+def _print_response(response: T, show: Callable[[T], None], as_json: bool) -> None:
+    if as_json:
+        click.echo(json.dumps(response))
+    else:
+        show(response)
+
+
 def _open_browser(address: str) -> None:
     import threading
     import webbrowser
@@ -80,13 +89,9 @@ def why(key: str, as_json: bool, home: Path | None) -> None:
 
     Shows the scores of the nodes that can run the task KEY, and the reasons that other nodes cannot.
     """
-    response = connect(home).explain_placement(key)
-    if as_json:
-        click.echo(json.dumps(response))
-        return
     from computemesh.driver.cli.tables import show_placement
 
-    show_placement(response)
+    _print_response(connect(home).explain_placement(key), show_placement, as_json)
 
 
 @commands.command()
@@ -98,13 +103,9 @@ def task(key: str, as_json: bool, home: Path | None) -> None:
 
     Lists the node, duration, memory, CPU, outcome and time lost of each attempt. KEY is a task key or a unique prefix.
     """
-    response = connect(home).post("/v1/task", {"key": key})
-    if as_json:
-        click.echo(json.dumps(response))
-        return
     from computemesh.driver.cli.tables import show_task
 
-    show_task(response)
+    _print_response(connect(home).post("/v1/task", {"key": key}), show_task, as_json)
 
 
 @commands.command()
@@ -137,13 +138,9 @@ def failures(count: int, as_json: bool, home: Path | None) -> None:
 
     Shows the cause, the time lost and the recovery of each attempt.
     """
-    response = connect(home).get(f"/v1/failures?count={count}")
-    if as_json:
-        click.echo(json.dumps(response))
-        return
     from computemesh.driver.cli.tables import show_failures
 
-    show_failures(response)
+    _print_response(connect(home).get(f"/v1/failures?count={count}"), show_failures, as_json)
 
 
 @commands.command()
@@ -380,13 +377,9 @@ def msi(file: Path, home: Path | None) -> None:
 @with_home
 def list_tokens(as_json: bool, home: Path | None) -> None:
     """List tokens without their secrets."""
-    tokens = connect_as_admin(home).get("/v1/tokens")
-    if as_json:
-        click.echo(json.dumps(tokens))
-        return
     from computemesh.driver.cli.tables import show_tokens
 
-    show_tokens(tokens)
+    _print_response(connect_as_admin(home).get("/v1/tokens"), show_tokens, as_json)
 
 
 @token_group.command(name="revoke")
@@ -419,13 +412,9 @@ def revoke(name: str, home: Path | None) -> None:
 @with_home
 def nodes(as_json: bool, home: Path | None) -> None:
     """List nodes with their health, state, load and score."""
-    response = connect(home).nodes()
-    if as_json:
-        click.echo(json.dumps(response))
-        return
     from computemesh.driver.cli.tables import show_nodes
 
-    show_nodes(response)
+    _print_response(connect(home).nodes(), show_nodes, as_json)
 
 
 @commands.command()
@@ -444,13 +433,9 @@ def savings(days: float, by: str, as_json: bool, home: Path | None) -> None:
 
     Savings are the cost of the used core and GPU hours at the prices configured in computemesh.savings.
     """
-    response = connect(home).get(f"/v1/savings?days={days}&by={by}")
-    if as_json:
-        click.echo(json.dumps(response))
-        return
     from computemesh.driver.cli.tables import show_savings
 
-    show_savings(response)
+    _print_response(connect(home).get(f"/v1/savings?days={days}&by={by}"), show_savings, as_json)
 
 
 @commands.command()
@@ -458,13 +443,9 @@ def savings(days: float, by: str, as_json: bool, home: Path | None) -> None:
 @with_home
 def pools(as_json: bool, home: Path | None) -> None:
     """List pools with their rules and available capacity."""
-    response = connect(home).get("/v1/pools")
-    if as_json:
-        click.echo(json.dumps(response))
-        return
     from computemesh.driver.cli.tables import show_pools
 
-    show_pools(response)
+    _print_response(connect(home).get("/v1/pools"), show_pools, as_json)
 
 
 @commands.command()
@@ -473,13 +454,9 @@ def pools(as_json: bool, home: Path | None) -> None:
 @with_home
 def node(name: str, as_json: bool, home: Path | None) -> None:
     """Show the details and recent events of a node."""
-    response = connect(home).get(f"/v1/nodes/{name}")
-    if as_json:
-        click.echo(json.dumps(response))
-        return
     from computemesh.driver.cli.tables import show_node
 
-    show_node(response)
+    _print_response(connect(home).get(f"/v1/nodes/{name}"), show_node, as_json)
 
 
 @commands.command()
