@@ -9,6 +9,8 @@ from pathlib import Path
 
 import click
 
+from computemesh.exceptions import ConfigurationError
+from computemesh.security.credentials import HOME_VARIABLE, find_identity, home_directory
 from computemesh.utils.cli_options import home_option
 
 
@@ -26,9 +28,6 @@ def lab(home: Path | None, arguments: tuple[str, ...]) -> None:
     Notebooks that use the "Python (ComputeMesh)" kernel run their cells on the mesh. Other arguments are passed to
     JupyterLab.
     """
-    from computemesh.exceptions import ConfigurationError
-    from computemesh.security.credentials import HOME_VARIABLE, find_identity, home_directory
-
     if find_spec("jupyterlab") is None:
         raise ConfigurationError("JupyterLab is not installed. Run `pip install jupyterlab`.")
     directory = home_directory(home)

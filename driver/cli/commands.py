@@ -17,11 +17,13 @@ import click
 from computemesh.driver.cli.connection import connect, connect_as_admin
 from computemesh.driver.cli.drain import drain
 from computemesh.driver.cli.label import label
+from computemesh.exceptions import ConfigurationError, RequestRejectedError
+from computemesh.security.certificates import Role
+from computemesh.security.credentials import Identity, home_directory
 from computemesh.utils.cli_options import with_home, with_json, with_log_level
 
 if TYPE_CHECKING:
     from computemesh.driver.core import Driver
-    from computemesh.security.credentials import Identity
 
 T = TypeVar("T")
 
@@ -53,7 +55,6 @@ def ui(port: int | None, no_browser: bool, link: bool, home: Path | None) -> Non
     import asyncio
 
     from computemesh.driver.dashboard.local_proxy import serve_page
-    from computemesh.security.credentials import home_directory
 
     def on_ready(identity: Identity, address: str) -> None:
         click.echo(f"Dashboard for {identity.driver} as {identity.name} (press Ctrl-C to stop): {address}")
@@ -184,7 +185,6 @@ def up(
 
     from computemesh.driver.app import ListenConfig, load_listen_config, run, use_tailscale
     from computemesh.driver.dashboard.endpoint import resolve_endpoint
-    from computemesh.security.credentials import home_directory
 
     directory = home_directory(home)
     defaults = load_listen_config(directory) or ListenConfig(
@@ -218,7 +218,6 @@ def recover(names: tuple[str, ...], yes: bool, home: Path | None) -> None:
     """
     from computemesh.driver.app import lock_home
     from computemesh.driver.state.recovery import apply_recovery, plan_recovery
-    from computemesh.security.credentials import home_directory
 
     directory = home_directory(home)
     with lock_home(directory):
@@ -232,7 +231,6 @@ def recover(names: tuple[str, ...], yes: bool, home: Path | None) -> None:
 
 def _print_welcome(driver: Driver, home: Path) -> None:
     from computemesh.sandbox.scheduler import ISOLATING
-    from computemesh.security.certificates import Role
 
     sandbox = driver.scheduler.settings.sandbox
     if sandbox.layer not in ISOLATING:
@@ -259,7 +257,6 @@ def _parse_lifetime(text: str | None) -> float:
     from dask.utils import parse_timedelta
 
     from computemesh import config
-    from computemesh.exceptions import ConfigurationError
 
     if text is None:
         return config.get_seconds("driver.token-lifetime")
@@ -282,8 +279,6 @@ def login(address: str, token: str, ca: str, home: Path | None) -> None:
     Stores credentials that notebooks and commands on this machine use to connect.
     """
     from computemesh.net.api_client import enroll
-    from computemesh.security.certificates import Role
-    from computemesh.security.credentials import home_directory
 
     identity = enroll(address, ca, token, home_directory(home) / "user", roles=(Role.USER, Role.ADMIN))
     click.echo(f"Logged in as {identity.name} ({identity.role}) to {identity.driver}.")
@@ -322,8 +317,6 @@ def create_token(
     """
     import ipaddress
 
-    from computemesh.exceptions import ConfigurationError
-
     for network in networks:
         try:
             ipaddress.ip_network(network, strict=False)
@@ -359,7 +352,6 @@ def msi(file: Path, home: Path | None) -> None:
     from computemesh._version import __version__
     from computemesh.driver.deploy.installer import build_wheel
     from computemesh.driver.deploy.msi import build_msi
-    from computemesh.exceptions import ConfigurationError
 
     client = connect_as_admin(home)
     status = client.status()
@@ -512,7 +504,6 @@ def upgrade(names: tuple[str, ...], max_unavailable: int, home: Path | None) -> 
     node keeps its old version and the upgrade stops. After Ctrl-C, the upgrade continues in the background.
     """
     from computemesh.driver.cli.tables import format_event
-    from computemesh.exceptions import RequestRejectedError
 
     client = connect_as_admin(home)
     plan = client.post("/v1/upgrade", {"nodes": list(names), "max_unavailable": max_unavailable})

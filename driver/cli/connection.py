@@ -5,6 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from computemesh.security.credentials import find_identity, home_directory, load_identity
+
 if TYPE_CHECKING:
     from computemesh.net.api_client import DriverClient
 
@@ -12,7 +14,6 @@ if TYPE_CHECKING:
 def connect(home: Path | None) -> DriverClient:
     """Return a client that uses any credentials in `home`."""
     from computemesh.net.api_client import DriverClient
-    from computemesh.security.credentials import find_identity, home_directory
 
     return DriverClient(find_identity(home_directory(home)))
 
@@ -20,7 +21,6 @@ def connect(home: Path | None) -> DriverClient:
 def connect_as_admin(home: Path | None) -> DriverClient:
     """Return a client that prefers the administrator's credentials in `home`."""
     from computemesh.net.api_client import DriverClient
-    from computemesh.security.credentials import find_identity, home_directory, load_identity
 
     directory = home_directory(home)
     admin = directory / "admin"

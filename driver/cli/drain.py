@@ -11,6 +11,7 @@ from typing import TypeVar
 import click
 
 from computemesh.driver.cli.connection import connect, connect_as_admin
+from computemesh.exceptions import DriverError, RequestRejectedError
 from computemesh.utils.cli_options import with_home, with_json
 
 POLL_INTERVAL = 1.0
@@ -30,8 +31,6 @@ def format_progress(progress: Mapping[str, int]) -> str:
 def run_with_progress(action: Callable[[], T], poll: Callable[[], str], report: Callable[[str], None]) -> T:
     """Run `action` in a thread and return its result. Meanwhile, pass each new value of `poll` to `report`."""
     from concurrent.futures import Future, wait
-
-    from computemesh.exceptions import DriverError
 
     future: Future[T] = Future()
 
@@ -73,8 +72,6 @@ def drain(node: str, timeout: float, as_json: bool, home: Path | None) -> None:
     finish or migrate. After Ctrl-C, the drain continues in the background. Run `mesh uncordon NODE` to use the node
     again.
     """
-    from computemesh.exceptions import RequestRejectedError
-
     connect(home).get(f"/v1/nodes/{node}")  # fail early if the node is unknown
     client, path = connect_as_admin(home), f"/v1/nodes/{node}/drain"
     click.echo(f"Draining {node}. Waiting for running tasks to finish or migrate …", err=as_json)

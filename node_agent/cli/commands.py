@@ -1,6 +1,6 @@
 """The ``mesh`` commands for a machine's owner.
 
-Except for ``join``, they act locally and work while the driver is unreachable. Most imports are deferred, because
+Except for ``join``, they act locally and work while the driver is unreachable. Heavy imports are deferred, because
 ``mesh --help`` loads this module.
 """
 
@@ -12,7 +12,9 @@ from typing import Any
 
 import click
 
+from computemesh.exceptions import AgentNotRunningError, ConfigurationError
 from computemesh.node_agent.cli.doctor import doctor
+from computemesh.security.credentials import home_directory
 from computemesh.utils.cli_options import DEFAULT_HOME_HELP, home_option, with_home, with_json, with_log_level
 
 with_agent_home = home_option(f"Directory with the agent's credentials, policy and logs.  {DEFAULT_HOME_HELP}")
@@ -29,7 +31,6 @@ def commands() -> None:
 def _call_agent(home: Path | None, command: str, seconds: float | None = None) -> dict[str, Any]:
     from computemesh.node_agent.control_server import SHARED_COMMANDS, send_command, send_shared_command
     from computemesh.node_agent.platforms.services import uses_system_agent
-    from computemesh.security.credentials import home_directory
 
     if command in SHARED_COMMANDS and uses_system_agent(home_directory(home)):
         return send_shared_command(command, seconds)
@@ -38,7 +39,6 @@ def _call_agent(home: Path | None, command: str, seconds: float | None = None) -
 
 def _resolve_home(home: Path | None) -> Path:
     from computemesh.node_agent.platforms.services import require_user_agent
-    from computemesh.security.credentials import home_directory
 
     return require_user_agent(home_directory(home))
 
@@ -103,9 +103,6 @@ def status(as_json: bool, home: Path | None) -> None:
 
     To see all nodes in the mesh, use `mesh nodes`.
     """
-    from computemesh.exceptions import AgentNotRunningError
-    from computemesh.security.credentials import home_directory
-
     try:
         reply = _call_agent(home, "status")
     except AgentNotRunningError as error:
@@ -194,7 +191,6 @@ def unset(field: str, home: Path | None) -> None:
 
     The administrator's default applies if there is one, otherwise the built-in value.
     """
-    from computemesh.exceptions import ConfigurationError
     from computemesh.policy.model import CALENDAR_OPTIONS, FIELDS_BY_NAME
 
     if field not in FIELDS_BY_NAME and field not in CALENDAR_OPTIONS:
@@ -213,7 +209,6 @@ def check(file: Path | None, home: Path | None) -> None:
     FILE defaults to this machine's policy. A file with [default] or [ceiling] sections is validated as an
     administrator policy.
     """
-    from computemesh.exceptions import ConfigurationError
     from computemesh.policy.parser import is_admin_policy, parse_admin_policy, parse_policy, read_policy_file
 
     path = file or _policy_path(home)
@@ -252,7 +247,6 @@ def install_service(system: bool, home: Path | None) -> None:
     This machine must already have joined a mesh. To do both in one step, use `mesh join --install-service`.
     """
     from computemesh.node_agent.platforms.services import get_service, install
-    from computemesh.security.credentials import home_directory
 
     install(*get_service(home_directory(home), system=system))
     click.echo("Installed and started the service. Check it with `mesh status`.")
@@ -264,7 +258,6 @@ def install_service(system: bool, home: Path | None) -> None:
 def uninstall_service(system: bool, home: Path | None) -> None:
     """Stop and remove the service."""
     from computemesh.node_agent.platforms.services import get_service, uninstall
-    from computemesh.security.credentials import home_directory
 
     _, manager = get_service(home_directory(home), system=system)
     click.echo("Removed the service." if uninstall(manager) else "The service is not installed.")
@@ -276,7 +269,6 @@ def uninstall_service(system: bool, home: Path | None) -> None:
 def service_status(system: bool, home: Path | None) -> None:
     """Show whether the service is installed and running."""
     from computemesh.node_agent.platforms.services import get_service, get_status
-    from computemesh.security.credentials import home_directory
 
     _, manager = get_service(home_directory(home), system=system)
     click.echo(get_status(manager))
@@ -288,7 +280,6 @@ def _policy_path(home: Path | None) -> Path:
 
 def _load_settings(home: Path | None) -> tuple[dict[str, tuple[str, str]], Path, str]:
     """Return ``{field: (value, source)}``, the policy path and any policy error. Without an agent, read the file."""
-    from computemesh.exceptions import AgentNotRunningError
     from computemesh.policy.model import format_settings, resolve_settings
     from computemesh.policy.parser import parse_policy, read_policy_file
 
@@ -306,7 +297,6 @@ def _load_settings(home: Path | None) -> tuple[dict[str, tuple[str, str]], Path,
 
 
 def _update_policy(home: Path | None, field: str, value: object) -> None:
-    from computemesh.exceptions import AgentNotRunningError
     from computemesh.policy.parser import read_policy_file, update_field, write_policy_file
 
     file = _policy_path(home)
