@@ -23,6 +23,7 @@ from computemesh.net.api_client import DriverClient
 from computemesh.sandbox.scheduler import ISOLATING
 from computemesh.security.dask_tls import client_security
 from computemesh.testing import MeshHarness
+from computemesh.utils.formatting import format_count
 
 CONNECT_TIMEOUT = 30.0
 DRAIN_TIMEOUT = 600.0
@@ -240,7 +241,7 @@ class LocalMesh:
         if self.status != Status.running:
             return f"<LocalMesh: {self.status.name}>"
         nodes = self.nodes
-        summary = f"{self._harness.address}, {len(nodes)} node{'s' * (len(nodes) != 1)}"
+        summary = f"{self._harness.address}, {format_count(len(nodes), 'node')}"
         try:
             scheduler_sandbox = self._harness.api.status().scheduler_sandbox
             if nodes:

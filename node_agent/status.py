@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 
 from computemesh.models.node import HarvestState
+from computemesh.utils.formatting import format_count
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,7 +41,7 @@ def format_status(status: StatusSnapshot) -> str:
     """Return the complete status line."""
     if not status.connected:
         return _format_state(status)
-    tasks = "1 task" if status.tasks == 1 else f"{status.tasks} tasks"
+    tasks = format_count(status.tasks, "task")
     rtt = f"{status.round_trip * 1000:.0f} ms" if status.round_trip >= 0.001 else "<1 ms"
     return f"{_format_state(status)} · {tasks} · CPU {status.cpu_mesh:.0f} % · rtt {rtt if status.round_trip else '–'}"
 

@@ -1,4 +1,4 @@
-"""Text formatting of sizes, timestamps and task attempts."""
+"""Text formatting of counts, sizes, times and task attempts."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import time
 from collections.abc import Mapping
 from typing import Any
 
+SCORE_COMPONENTS = ("cpu", "memory", "gpu", "reliability", "network", "battery", "idleness")
 COLUMNS = ("node", "started", "duration", "CPU", "peak memory", "time lost", "outcome")
 
 _OUTCOME_LABELS = {
@@ -14,6 +15,11 @@ _OUTCOME_LABELS = {
     "superseded": "superseded by a faster attempt",
     "assigned": "assigned, not yet reported as running",
 }
+
+
+def format_count(count: int, noun: str) -> str:
+    """Format a count with a regular noun, such as ``1 node`` or ``3 nodes``."""
+    return f"{count} {noun}{'' if count == 1 else 's'}"
 
 
 def format_size(nbytes: float) -> str:

@@ -21,6 +21,7 @@ from computemesh.exceptions import ConfigurationError, RequestRejectedError
 from computemesh.security.certificates import Role
 from computemesh.security.credentials import Identity, home_directory
 from computemesh.utils.cli_options import with_home, with_json, with_log_level
+from computemesh.utils.formatting import format_count
 
 if TYPE_CHECKING:
     from computemesh.driver.core import Driver
@@ -245,7 +246,7 @@ def _print_welcome(driver: Driver, home: Path) -> None:
     address, pin = driver.identity.driver, driver.auth.settings.authority.pin
     node_count = len(driver.events.state.nodes)
     click.secho("The mesh is up", bold=True, nl=False)
-    click.echo(f" at {address}, {node_count} node{'s' * (node_count != 1)} known. Files and logs: {home}\n")
+    click.echo(f" at {address}, {format_count(node_count, 'node')} known. Files and logs: {home}\n")
     click.echo("Join a machine with this single-use command (run `mesh token create` for more):\n")
     click.secho(f"  mesh join {address} --token {token} --ca {pin}\n", fg="green")
     click.echo("Or, if ComputeMesh is not installed yet:\n")
@@ -396,7 +397,7 @@ def revoke(name: str, home: Path | None) -> None:
     """
     response = connect_as_admin(home).post("/v1/revoke", {"name": name})
     count = response["certificates"]
-    click.echo(f"{name} is revoked ({count} certificate{'s' * (count != 1)}).")
+    click.echo(f"{name} is revoked ({format_count(count, 'certificate')}).")
 
 
 @commands.command()

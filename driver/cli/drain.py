@@ -13,6 +13,7 @@ import click
 from computemesh.driver.cli.connection import connect, connect_as_admin
 from computemesh.exceptions import DriverError, RequestRejectedError
 from computemesh.utils.cli_options import with_home, with_json
+from computemesh.utils.formatting import format_count, format_size
 
 POLL_INTERVAL = 1.0
 T = TypeVar("T")
@@ -20,11 +21,9 @@ T = TypeVar("T")
 
 def format_progress(progress: Mapping[str, int]) -> str:
     """Describe the tasks and results that remain on the node."""
-    from computemesh.utils.formatting import format_size
-
     running, remaining = progress["running"], progress["left"]
-    tasks = f"{running} task{'s' * (running != 1)} to finish or migrate"
-    results = f"{remaining} result{'s' * (remaining != 1)} ({format_size(progress['bytes'])}) to copy"
+    tasks = f"{format_count(running, 'task')} to finish or migrate"
+    results = f"{format_count(remaining, 'result')} ({format_size(progress['bytes'])}) to copy"
     return f"{tasks}, {results}"
 
 

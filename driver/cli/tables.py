@@ -11,10 +11,16 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from computemesh.utils.formatting import COLUMNS, format_attempt, format_recovery, format_size, format_timestamp
+from computemesh.utils.formatting import (
+    COLUMNS,
+    SCORE_COMPONENTS,
+    format_attempt,
+    format_recovery,
+    format_size,
+    format_timestamp,
+)
 
 _HEALTH_STYLE = {"alive": "green", "suspected": "yellow", "dead": "red"}
-_SCORE_COMPONENTS = ("cpu", "memory", "gpu", "reliability", "network", "battery", "idleness")
 
 
 def _create_console() -> Console:
@@ -127,7 +133,7 @@ def show_node(node: Mapping[str, Any]) -> None:
         "last input": "unknown" if sample.get("input_age") is None else f"{sample['input_age']:.0f} s ago",
         "network": f"{node['network']['round_trip'] * 1000:.1f} ms, {node['network']['throughput'] / 1e6:.0f} Mbit/s",
         "score": f"{score['total']:.3f} ("
-        + ", ".join(f"{component} {score[component]:.2f}" for component in _SCORE_COMPONENTS)
+        + ", ".join(f"{component} {score[component]:.2f}" for component in SCORE_COMPONENTS)
         + ")",
         "priority": info.get("priority") or "unknown",
         "sandbox": info.get("sandbox") or "unknown",
@@ -209,7 +215,7 @@ def show_placement(explanation: Mapping[str, Any]) -> None:
     """Print the explanation of a placement."""
     console = _create_console()
     console.print(explanation.get("message", ""), markup=False, highlight=False)
-    table = _create_table("NODE", "WEIGHTED", "SCORE", *(component.upper() for component in _SCORE_COMPONENTS))
+    table = _create_table("NODE", "WEIGHTED", "SCORE", *(component.upper() for component in SCORE_COMPONENTS))
     chosen = (explanation.get("chosen") or {}).get("node")
     for node in explanation.get("eligible", ()):
         scores = node["scores"]
@@ -217,7 +223,7 @@ def show_placement(explanation: Mapping[str, Any]) -> None:
             Text(node["node"], "green" if node["node"] == chosen else ""),
             f"{node['weighted_score']:.3f}",
             f"{scores.get('total', 0.0):.3f}",
-            *(f"{scores[component]:.2f}" for component in _SCORE_COMPONENTS),
+            *(f"{scores[component]:.2f}" for component in SCORE_COMPONENTS),
         )
     console.print(table)
     for node in explanation.get("excluded", ()):

@@ -25,6 +25,7 @@ from computemesh.models.node import HarvestState
 from computemesh.net.api_client import local_versions
 from computemesh.protocol.agent import ApplyUpgrade, PrepareUpgrade
 from computemesh.protocol.base import Message
+from computemesh.utils.formatting import format_count
 
 logger = logging.getLogger("computemesh.driver")
 
@@ -93,7 +94,8 @@ class UpgradeService:
         outdated = [name for name in names if name not in up_to_date and name not in offline]
         since = 0
         if outdated:
-            text = f"Upgrading {_format_count(outdated)} to version {__version__}, {max_unavailable} at a time"
+            node_count = format_count(len(outdated), "node")
+            text = f"Upgrading {node_count} to version {__version__}, {max_unavailable} at a time"
             since = self._events.record("upgrade-started", text).sequence
             self._task = asyncio.create_task(self._run(outdated, max_unavailable), name="upgrade")
         return {
@@ -113,11 +115,10 @@ class UpgradeService:
         outcomes = await run_rolling(names, max_unavailable, self._upgrade)
         skipped = [name for name in names if name not in outcomes]
         failed = UpgradeOutcome.FAILED in outcomes.values()
-        suffix = f"; {_format_count(skipped)} skipped because an upgrade failed" if skipped else ""
+        suffix = f"; {format_count(len(skipped), 'node')} skipped because an upgrade failed" if skipped else ""
         count = sum(outcome is UpgradeOutcome.DONE for outcome in outcomes.values())
-        self._events.record(
-            "upgrade-finished", f"{count} of {_format_count(names)} upgraded to {__version__}{suffix}", failed=failed
-        )
+        text = f"{count} of {format_count(len(names), 'node')} upgraded to {__version__}{suffix}"
+        self._events.record("upgrade-finished", text, failed=failed)
 
     async def _upgrade(self, name: str) -> UpgradeOutcome:
         try:
@@ -211,7 +212,3 @@ async def run_rolling(
         for task in running:
             task.cancel()
     return outcomes
-
-
-def _format_count(names: Sequence[str]) -> str:
-    return f"{len(names)} node{'s' * (len(names) != 1)}"

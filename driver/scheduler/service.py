@@ -16,8 +16,10 @@ from computemesh.driver.state.event_kinds import resolve_scheduler_kind
 from computemesh.driver.state.event_log import EventLog
 from computemesh.driver.state.model import JournalRecord
 from computemesh.exceptions import RequestRejectedError
+from computemesh.net.address import format_address
 from computemesh.protocol.scheduler import SchedulerEvent, SchedulerStarted
 from computemesh.security.certificates import Role
+from computemesh.utils.formatting import format_count
 
 logger = logging.getLogger(__name__)
 
@@ -58,7 +60,7 @@ class SchedulerService:
     def get_address(self, host: str) -> str:
         """Return the scheduler's address for a client that reaches the driver at `host`. Empty while it starts."""
         port = self.supervisor.address.rpartition(":")[2]
-        return f"tls://{f'[{host}]' if ':' in host else host}:{port}" if self.supervisor.started.is_set() else ""
+        return f"tls://{format_address(host, int(port))}" if self.supervisor.started.is_set() else ""
 
     def sync_nodes(self, force: bool = False) -> None:
         """Send the nodes to the scheduler if any has changed."""
@@ -77,7 +79,7 @@ class SchedulerService:
         self.sync_nodes(force=True)
         result = await self.request("drain", name, timeout + 10, seconds=timeout)
         if running := result.get("running", 0):
-            tasks = f"{running} task{'s' * (running != 1)}"
+            tasks = format_count(running, "task")
             raise RequestRejectedError(f"{name} still runs {tasks} after {timeout:g} s. Try again later.", 504)
         return result
 

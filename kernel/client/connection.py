@@ -49,6 +49,7 @@ from computemesh.security.credentials import Identity, find_identity, home_direc
 from computemesh.security.dask_tls import MeshSecurity, client_security
 from computemesh.security.delegation import delegated_identity, in_task, request_delegated_identity
 from computemesh.utils.errors import log_and_suppress
+from computemesh.utils.formatting import format_count
 
 RECONNECT_TIMEOUT = 30.0
 """Seconds to wait for a restarting scheduler."""
@@ -382,7 +383,7 @@ class Mesh:
             return f"<Mesh: {self._client.status}>"
         workers = self._client.scheduler_info(n_workers=-1)["workers"].values()
         slots = sum(worker["nthreads"] for worker in workers)
-        return f"<Mesh: {self._describe_address()}, {len(workers)} node{'s' * (len(workers) != 1)}, {slots} slots>"
+        return f"<Mesh: {self._describe_address()}, {format_count(len(workers), 'node')}, {slots} slots>"
 
     def _repr_html_(self) -> str:
         try:

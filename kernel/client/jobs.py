@@ -22,6 +22,7 @@ from computemesh.kernel.client.connection import get_mesh
 from computemesh.kernel.client.futures import LIVE_DISPLAY_DURATION, MeshFuture
 from computemesh.kernel.display.progress import format_elapsed, format_panel_link
 from computemesh.kernel.display.renderers import show_live
+from computemesh.kernel.display.reports import format_html_row, format_table
 from computemesh.models.jobs import DetachedJobRecord
 from computemesh.models.requirements import invalid_value_error
 
@@ -217,19 +218,13 @@ class JobList(tuple[Job, ...]):
     def __repr__(self) -> str:
         if not self:
             return "No jobs."
-        table = [_COLUMNS, *map(_format_row, self)]
-        widths = [max(map(len, column)) for column in zip(*table, strict=True)]
-        return "\n".join("  ".join(map(str.ljust, row, widths)).rstrip() for row in table)
+        return format_table([_COLUMNS, *map(_format_row, self)])
 
     def _repr_html_(self) -> str:
         if not self:
             return "<p>No jobs.</p>"
-        head = "".join(f"<th style='text-align:left'>{title}</th>" for title in _COLUMNS)
-        rows = "".join(
-            "<tr>" + "".join(f"<td style='text-align:left'>{escape(text)}</td>" for text in _format_row(job)) + "</tr>"
-            for job in self
-        )
-        return f"<table><thead><tr>{head}</tr></thead><tbody>{rows}</tbody></table>"
+        rows = "".join(format_html_row("td", _format_row(job)) for job in self)
+        return f"<table><thead>{format_html_row('th', _COLUMNS)}</thead><tbody>{rows}</tbody></table>"
 
     def _ipython_display_(self) -> None:
         show_live(

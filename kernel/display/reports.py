@@ -10,13 +10,12 @@ from typing import Any, SupportsIndex, overload
 
 from computemesh.kernel.remote.context import format_worker_name
 from computemesh.security.credentials import Identity
-from computemesh.utils.formatting import COLUMNS, format_attempt, format_size
+from computemesh.utils.formatting import COLUMNS, SCORE_COMPONENTS, format_attempt, format_size
 
 REFRESH_DURATION = 120.0
 """Seconds for which a notebook keeps its latest node table up to date."""
 NODE_COLUMNS = ("node", "site", "state", "cores", "RAM", "GPU", "load", "score")
 _DASK_STATES = {"running": "available", "paused": "is paused", "closing_gracefully": "is leaving"}
-SCORE_COMPONENTS = ("cpu", "memory", "gpu", "reliability", "network", "battery", "idleness")
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,16 +127,17 @@ class NodeList(tuple[NodeOverview, ...]):
     def __repr__(self) -> str:
         if not self:
             return "No node has joined the mesh yet."
-        return _format_table([NODE_COLUMNS, *map(_format_node, self)])
+        return format_table([NODE_COLUMNS, *map(_format_node, self)])
 
     def _repr_html_(self) -> str:
         if not self:
             return "<p>No node has joined the mesh yet.</p>"
-        head, body = _format_html_row("th", NODE_COLUMNS), "".join(map(_format_node_html, self))
+        head, body = format_html_row("th", NODE_COLUMNS), "".join(map(_format_node_html, self))
         return f"<table><thead>{head}</thead><tbody>{body}</tbody></table>"
 
 
-def _format_table(rows: Sequence[Sequence[str]]) -> str:
+def format_table(rows: Sequence[Sequence[str]]) -> str:
+    """Format rows as left-aligned columns of plain text."""
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     return "\n".join("  ".join(map(str.ljust, row, widths)).rstrip() for row in rows)
 
@@ -305,18 +305,19 @@ class Executions(tuple[Execution, ...]):
         return f"{self.time_lost:.1f} s lost in total" if self.time_lost else ""
 
     def __repr__(self) -> str:
-        table = _format_table([COLUMNS, *self._format_rows()]) if self else ""
+        table = format_table([COLUMNS, *self._format_rows()]) if self else ""
         return "\n".join(filter(None, (self.message, table, self._format_time_lost())))
 
     def _repr_html_(self) -> str:
         html = f"<p>{escape(self.message)}</p>"
         if self:
-            lines = [_format_html_row("th", COLUMNS), *(_format_html_row("td", row) for row in self._format_rows())]
+            lines = [format_html_row("th", COLUMNS), *(format_html_row("td", row) for row in self._format_rows())]
             html += f"<table>{''.join(lines)}</table>"
         return html + (f"<p>{self._format_time_lost()}</p>" if self.time_lost else "")
 
 
-def _format_html_row(tag: str, texts: Iterable[str]) -> str:
+def format_html_row(tag: str, texts: Iterable[str]) -> str:
+    """Format an HTML table row. `tag` is ``th`` or ``td``."""
     return "<tr>" + "".join(f"<{tag} style='text-align:left'>{escape(text)}</{tag}>" for text in texts) + "</tr>"
 
 

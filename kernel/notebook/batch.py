@@ -22,6 +22,7 @@ from urllib.parse import quote
 
 from computemesh.exceptions import ConfigurationError
 from computemesh.kernel.notebook.files import missing_file_hint
+from computemesh.utils.formatting import format_count
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -271,7 +272,7 @@ def format_counts(rows: Sequence[NotebookStatus]) -> str:
     counts = Counter(row.state for row in rows)
     order = ("done", "failed", "stopped", "running", "waiting")
     parts = ", ".join(f"{counts[state]} {state}" for state in order if counts[state])
-    return f"{len(rows)} notebook{'s' * (len(rows) != 1)}: {parts}"
+    return f"{format_count(len(rows), 'notebook')}: {parts}"
 
 
 def render_report(rows: Sequence[NotebookStatus]) -> str:

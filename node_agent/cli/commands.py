@@ -16,6 +16,7 @@ from computemesh.exceptions import AgentNotRunningError, ConfigurationError
 from computemesh.node_agent.cli.doctor import doctor
 from computemesh.security.credentials import home_directory
 from computemesh.utils.cli_options import DEFAULT_HOME_HELP, home_option, with_home, with_json, with_log_level
+from computemesh.utils.formatting import format_count
 
 with_agent_home = home_option(f"Directory with the agent's credentials, policy and logs.  {DEFAULT_HOME_HELP}")
 with_system = click.option(
@@ -115,7 +116,7 @@ def status(as_json: bool, home: Path | None) -> None:
         click.echo(json.dumps(reply))
         return
     connection = "connected to" if reply["connected"] else "connecting to"
-    tasks = "1 task" if reply["tasks"] == 1 else f"{reply['tasks']} tasks"
+    tasks = format_count(reply["tasks"], "task")
     click.echo(f"{reply['name']}, {connection} the driver at {reply['driver']}, {tasks}. {reply['message']}")
     if reply["policy_error"]:
         click.secho(f"The policy file is invalid. Using the last valid policy. {reply['policy_error']}", fg="yellow")

@@ -16,7 +16,7 @@ from tornado.websocket import WebSocketClientConnection, WebSocketClosedError, W
 
 from computemesh.exceptions import AuthenticationError, DriverError, DriverUnreachableError, RequestRejectedError
 from computemesh.models.node import NodeInfo, Sample
-from computemesh.net.address import parse_address
+from computemesh.net.address import format_address, parse_address
 from computemesh.net.api_client import translate_connection_error
 from computemesh.protocol.agent import DriverToAgent, Heartbeat, HeartbeatAck, Hello, Leave, Leaving, Welcome
 from computemesh.protocol.base import Message, NodeEvent
@@ -263,7 +263,7 @@ class DriverWebSocket:
 
 async def _connect(identity: Identity, host: str, port: int) -> WebSocketClientConnection:
     request = HTTPRequest(
-        f"wss://{f'[{host}]' if ':' in host else host}:{port}/v1/agent",
+        f"wss://{format_address(host, port)}/v1/agent",
         ssl_options=identity.client_context((Role.DRIVER,)),
         connect_timeout=CONNECT_TIMEOUT,
         request_timeout=CONNECT_TIMEOUT,

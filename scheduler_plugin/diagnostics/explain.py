@@ -13,7 +13,7 @@ from computemesh.placement.filters import unmet_requirements
 from computemesh.placement.scoring import NodeScore
 from computemesh.protocol.codec import to_builtins
 from computemesh.scheduler_plugin.placement.resources import FreeResources, describe_shortage, try_reserve
-from computemesh.utils.formatting import format_size
+from computemesh.utils.formatting import format_count, format_size
 
 PlacementRecord = tuple[str, tuple[float, ...], float, float, int]
 """Node, score components, penalty in seconds, Unix time, and number of workers compared.
@@ -113,7 +113,7 @@ def explain_placement(
     if state == "unknown":
         return f"Unknown task {key!r}: it was never submitted, or its result was released"
     if chosen:
-        others = f"; {excluded} other{'s' * (excluded != 1)} could not run it" if excluded else ""
+        others = f"; {format_count(excluded, 'other')} could not run it" if excluded else ""
         if state == "processing":
             return f"{key} is assigned to {chosen}{others}"
         status = {"memory": "is done", "forgotten": "its result has been released"}.get(state, f"is {state}")
@@ -123,8 +123,8 @@ def explain_placement(
         return f"{key} is unschedulable: it {missing}. It starts when such a node joins"
     if state in ("no-worker", "queued"):
         if eligible:
-            return f"{key} is queued: {eligible} node{'s' * (eligible != 1)} can run it"
-        return f"{key} is waiting: no node can take it now, {excluded} node{'s' * (excluded != 1)} excluded"
+            return f"{key} is queued: {format_count(eligible, 'node')} can run it"
+        return f"{key} is waiting: no node can take it now, {format_count(excluded, 'node')} excluded"
     if state == "waiting":
         return f"{key} is waiting for its dependencies"
     return f"{key} is {state}; its placement is no longer in the history"

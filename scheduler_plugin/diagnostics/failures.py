@@ -29,6 +29,7 @@ from computemesh.scheduler_plugin.diagnostics.attempt_history import (
     parse_error_type,
 )
 from computemesh.scheduler_plugin.hooks import Hook
+from computemesh.utils.formatting import format_count
 
 MAX_FAILURES = 10_000
 MAX_TASKS_PER_EVENT = 20
@@ -171,7 +172,7 @@ class FailureLog:
         self.unrecovered.update(zip((ts.key for ts in runtimes), failures, strict=True))
         self._failures.extend(failures)
         seconds = sum(failure.seconds for failure in failures)
-        text = f"{_format_count(failures)} on {node} had to restart, {seconds:.1f} s of work lost: {cause}"
+        text = f"{format_count(len(failures), 'task')} on {node} had to restart, {seconds:.1f} s of work lost: {cause}"
         self._report("tasks-lost", text, node, _build_event_data(failures))
 
     def _record_duplicate_takeover(self, ts: TaskState, run_id: int, node: str, cause: str, now: float) -> None:
@@ -205,13 +206,14 @@ class FailureLog:
         errors, self._unreported_errors = self._unreported_errors, []
         for node, failures in _group_by_node(errors).items():
             seconds = sum(failure.seconds for failure in failures)
-            text = f"{_format_count(failures)} failed on {node} and had to restart, {seconds:.1f} s of work lost"
+            tasks = format_count(len(failures), "task")
+            text = f"{tasks} failed on {node} and had to restart, {seconds:.1f} s of work lost"
             self._report("tasks-lost", f"{text}: {failures[0].cause}", node, _build_event_data(failures))
         recoveries, self._unreported_recoveries = self._unreported_recoveries, []
         for node, failures in _group_by_node(recoveries).items():
             targets = ", ".join(sorted({failure.recovery_node for failure in failures}))
             delay = max(failure.recovery_delay for failure in failures)
-            text = f"{_format_count(failures)} from {node} continued on {targets} within {delay:.1f} s"
+            text = f"{format_count(len(failures), 'task')} from {node} continued on {targets} within {delay:.1f} s"
             self._report("tasks-rescheduled", text, node, _build_event_data(failures))
 
     def update_cause(self, node: str, cause: str, keys: Iterable[Key]) -> None:
@@ -273,10 +275,6 @@ def _record_reattached_result(failure: FailedAttempt, ts: TaskState) -> None:
             "finished after reconnecting",
             0.0,
         )
-
-
-def _format_count(failures: list[FailedAttempt]) -> str:
-    return f"{len(failures)} task{'s' * (len(failures) != 1)}"
 
 
 def _group_by_node(failures: Iterable[FailedAttempt]) -> dict[str, list[FailedAttempt]]:
