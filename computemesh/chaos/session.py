@@ -9,7 +9,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from pathlib import Path
-from types import FrameType
 
 import psutil
 
@@ -101,11 +100,7 @@ def run_chaos(config: ChaosConfig, as_json: bool) -> bool:
 @contextmanager
 def _interrupt_on_sigterm() -> Iterator[None]:
     """Treat SIGTERM like Ctrl-C, so that cleanup code runs."""
-
-    def interrupt(number: int, frame: FrameType | None) -> None:
-        raise KeyboardInterrupt
-
-    previous = signal.signal(signal.SIGTERM, interrupt)
+    previous = signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
         yield
     finally:

@@ -12,9 +12,14 @@ from typing import Any
 
 from dask._task_spec import Alias, DataNode, GraphNode, NestedContainer, Task, TaskRef
 
-from computemesh.models.task_options import DEFAULT_TASK_OPTIONS, TaskOptions, merge_task_options, parse_task_options
+from computemesh.models.task_options import (
+    DEFAULT_TASK_OPTIONS,
+    OPTIONS_ATTRIBUTE,
+    TaskOptions,
+    merge_task_options,
+    parse_task_options,
+)
 
-OPTIONS_ATTRIBUTE = "__mesh__"
 OPTIONS_ANNOTATION = "mesh"
 MAX_DEPTH = 12
 """Maximum nesting of tasks and partials to search for functions."""

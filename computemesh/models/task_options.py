@@ -21,6 +21,8 @@ from computemesh.models.requirements import (
 from computemesh.utils.time import parse_duration
 
 EXECUTORS = ("thread", "process")
+OPTIONS_ATTRIBUTE = "__mesh__"
+"""The function attribute in which ``@mesh.task`` stores the options for the scheduler plugin."""
 AUTO = "auto"
 """Value of ``checkpoint`` that lets the scheduler choose the snapshot interval."""
 MIN_SNAPSHOT_INTERVAL = 2.0

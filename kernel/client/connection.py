@@ -42,6 +42,7 @@ from computemesh.kernel.display.reports import (
     rows_from_plugin,
 )
 from computemesh.kernel.display.stream import OutputRouter
+from computemesh.kernel.remote.context import get_shell
 from computemesh.kernel.serialization.modules import wrap_graph
 from computemesh.models.jobs import CELL_FILENAME_PREFIX
 from computemesh.net.api_client import DriverClient, local_versions
@@ -83,12 +84,11 @@ def current_job_label() -> JobLabel:
     """Return the label set by `use_job_label`, or else the number and first line of the running cell."""
     if (label := _job_label.get()) is not None:
         return label
-    module = sys.modules.get("IPython")
-    shell: Any = module.get_ipython() if module is not None else None
+    shell = get_shell()
     # IPython stores the source of the running cell here. Dask reads the same attribute.
     text = str(getattr(getattr(shell, "history_manager", None), "_i00", ""))
     title = text.lstrip()[:MAX_TITLE_LENGTH].partition("\n")[0].rstrip()
-    return make_job_label(shell.execution_count, title) if title else ()
+    return make_job_label(shell.execution_count, title) if shell and title else ()
 
 
 def make_job_label(cell_id: object, title: str) -> JobLabel:

@@ -8,7 +8,7 @@ from typing import Any, Literal, TypedDict
 
 from computemesh.exceptions import InvalidRequirementError
 from computemesh.models.requirements import invalid_value_error
-from computemesh.models.task_options import parse_task_options
+from computemesh.models.task_options import OPTIONS_ATTRIBUTE, parse_task_options
 
 
 class TaskKeywords(TypedDict, total=False):
@@ -49,8 +49,6 @@ class MapKeywords(SubmitKeywords, total=False):
 
 
 OPTION_NAMES = TaskKeywords.__optional_keys__
-OPTIONS_ATTRIBUTE = "__mesh__"
-"""The function attribute from which the scheduler plugin reads the options."""
 PRIORITY_ATTRIBUTE = "__mesh_priority__"
 """The priority is stored separately, because Dask handles it and the plugin does not."""
 

@@ -24,6 +24,7 @@ from computemesh.node_agent.migration.helper.protocol import HelperReady
 from computemesh.node_agent.migration.helper.settings import INSTALL_DIRECTORY, private_directory, socket_path
 from computemesh.node_agent.platforms.processes import LINUX, get_process_state
 from computemesh.sandbox.layers import Layer, Sandbox
+from computemesh.sandbox.selection import boot_id
 from computemesh.security.credentials import write_private
 from computemesh.utils.errors import log_and_suppress
 
@@ -62,7 +63,7 @@ def run(sandbox: Sandbox, refresh: bool = False) -> MigrationSupport:
         raise MigrationError(reason)
     if sandbox.layer is Layer.OFF:
         raise MigrationError("migration requires the sandbox, which is disabled by computemesh.agent.sandbox")
-    cache_key = [_get_boot_id(), socket_path().stat().st_mtime_ns, str(sandbox.layer)]
+    cache_key = [boot_id(), socket_path().stat().st_mtime_ns, str(sandbox.layer)]
     cache_path = (private_directory() or get_install_directory().parent) / "migration-self-test.json"
     with log_and_suppress(OSError, ValueError, KeyError, TypeError):  # The cache is missing or has another format.
         cached = json.loads(cache_path.read_text("utf-8"))
@@ -152,7 +153,3 @@ def _wait_for_heartbeat(heartbeat: Path) -> None:
 
 def _get_mtime(file: Path) -> int:
     return file.stat().st_mtime_ns if file.exists() else 0
-
-
-def _get_boot_id() -> str:
-    return Path("/proc/sys/kernel/random/boot_id").read_text("ascii").strip()

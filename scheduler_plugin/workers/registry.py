@@ -114,28 +114,19 @@ class WorkerRegistry:
             for info in self.workers.values()
             if self._max_capacity != previous_capacity or info.name in changed or info.name in removed_names
         ]
-        for info in affected:
-            self._refresh(info)
-        self._update_rankings()
-        self.version += 1
-        self.on_change(affected)
+        self._apply_change(affected)
 
     def add(self, info: WorkerInfo) -> None:
         """Register a worker."""
         self.workers[info.address] = info
-        self._refresh(info)
-        self._update_rankings()
-        self.version += 1
-        self.on_change([info])
+        self._apply_change([info])
 
     def remove(self, address: str) -> WorkerInfo | None:
         """Remove and return a worker, or return None if it is unknown."""
         info = self.workers.pop(address, None)
         if info is not None:
             self.restricted.discard(info.worker)
-            self._update_rankings()
-            self.version += 1
-            self.on_change([])
+            self._apply_change([])
         return info
 
     def set_executors(self, info: WorkerInfo, executors: tuple[str, ...]) -> None:
@@ -152,11 +143,7 @@ class WorkerRegistry:
         else:
             self.forced_reasons.pop(name, None)
         affected = [info for info in self.workers.values() if info.name == name]
-        for info in affected:
-            self._refresh(info)
-        self._update_rankings()
-        self.version += 1
-        self.on_change(affected)
+        self._apply_change(affected)
 
     def update_speeds(self) -> None:
         """Apply the current estimates of the speed model."""
@@ -181,6 +168,13 @@ class WorkerRegistry:
         info.score_values = _get_score_values(info.score) if info.score is not None else ()
         info.penalty = penalty(info.score.order, self.weights) if info.score is not None else 0.0
         info.update_free_resources()
+
+    def _apply_change(self, affected: list[WorkerInfo]) -> None:
+        for info in affected:
+            self._refresh(info)
+        self._update_rankings()
+        self.version += 1
+        self.on_change(affected)
 
     def _update_rankings(self) -> None:
         """Recompute the relative speeds and the rankings."""
