@@ -166,9 +166,11 @@ class ControlServer:
                 raise ConfigurationError("This user is not allowed to control the agent.")
             return self._handle(request, uid)
 
-        with log_and_suppress(TimeoutError):
+        channel = AsyncChannel(reader, writer, ControlRequest, "control client", MAX_REQUEST_SIZE)
+        with log_and_suppress(OSError):
             async with asyncio.timeout(REQUEST_TIMEOUT):
-                await AsyncChannel(reader, writer, ControlRequest, "control client", MAX_REQUEST_SIZE).serve(handle)
+                await channel.serve(handle, once=True)
+                await writer.wait_closed()
         if writer.transport.get_write_buffer_size():
             writer.transport.abort()  # Unread responses must not keep the connection open.
 

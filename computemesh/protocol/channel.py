@@ -45,6 +45,7 @@ MessageTypes = type[Message] | UnionType | None
 MAX_FRAME_SIZE = 64 * 2**20
 """Default limit for a received frame, in bytes."""
 _CHUNK_SIZE = 2**16
+_FRAMES_PER_YIELD = 100
 _DECODE_ERRORS = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 _NULL = msgspec.Raw(b"null")
 
@@ -251,16 +252,21 @@ class AsyncChannel(_BaseChannel):
             async with asyncio.timeout(timeout):
                 return (await asyncio.wrap_future(future)).decode(result_type)
 
-    async def serve(self, handler: Callable[[Any], object] = lambda message: None) -> None:
+    async def serve(self, handler: Callable[[Any], object] = lambda message: None, once: bool = False) -> None:
         """Pass each message to `handler`, in order, until the peer disconnects. Then close the channel.
 
         The handler's return value or exception is the response to a request. An awaitable runs as a separate task.
+        With `once`, close the channel after the first frame, valid or not. The handler must then be synchronous.
         """
         try:
             while chunk := await self._reader.read(_CHUNK_SIZE):
-                for line in self._split_lines(chunk):
+                for count, line in enumerate(self._split_lines(chunk), 1):
                     if incoming := self._process_line(line):
                         self._dispatch(incoming, handler)
+                    if once:
+                        return
+                    if count % _FRAMES_PER_YIELD == 0:
+                        await asyncio.sleep(0)  # A flood must not block the event loop.
         except OSError:
             logger.debug("Lost the connection to the %s", self._peer, exc_info=True)
         finally:

@@ -65,6 +65,21 @@ async def test_loopback_port_requires_secret(tmp_path: Path, monkeypatch: pytest
         control_server.send_command(tmp_path, "status")
 
 
+@pytest.mark.skipif(not control_server.POSIX, reason="needs Unix sockets")
+async def test_one_request_per_connection(tmp_path: Path) -> None:
+    commands: list[str] = []
+    server = ControlServer(tmp_path, lambda request, uid: commands.append(request.command))
+    await server.start()
+    endpoint = json.loads((tmp_path / control_server.ENDPOINT_FILE).read_text())
+    reader, writer = await asyncio.open_unix_connection(endpoint["path"])
+    writer.write(b'{"op":"control","command":"status"}\n' * 10)
+    writer.write_eof()
+    await reader.read()
+    writer.close()
+    await server.stop()
+    assert commands == ["status"]
+
+
 @pytest.mark.netns
 async def test_shared_socket_authorization(tmp_path: Path, shared_socket: Path) -> None:
     availability = AvailabilityController(

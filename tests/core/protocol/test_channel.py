@@ -122,6 +122,16 @@ async def test_close_fails_requests(client, server):
             await request
 
 
+async def test_flood_yields_to_event_loop(sockets):
+    _, writer = await asyncio.open_connection(sock=sockets[1])
+    reader, received = asyncio.StreamReader(), []
+    reader.feed_data(b"\n" * 100_000 + b'{"op":"echo","text":"last"}\n')
+    reader.feed_eof()
+    asyncio.get_running_loop().call_soon(received.append, "other work")
+    await AsyncChannel(reader, writer, Echo, "client").serve(received.append)
+    assert received == ["other work", Echo("last")]
+
+
 async def test_blocking_client(sockets, server):
     reply = await asyncio.to_thread(request_once, sockets[0], Echo("hello"), "server", DEFAULT_TIMEOUT)
     assert reply.decode(str) == "hello"
