@@ -104,7 +104,8 @@ def _accept_connections(listener: socket.socket, module_command: Sequence[str]) 
     uid_by_helper: dict[int, int] = {}
     while True:
         listener.settimeout(REAP_INTERVAL if processes.list_children(os.getpid()) else None)
-        with suppress(TimeoutError), listener.accept()[0] as connection:
+        # One connection must not stop the service, for example if the fork fails or the caller has too many groups.
+        with suppress(OSError), listener.accept()[0] as connection:
             caller = Caller.from_socket(connection)
             if (pid := os.fork()) == 0:
                 listener.close()
