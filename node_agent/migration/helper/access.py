@@ -13,6 +13,7 @@ import time
 from collections.abc import Container, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
+from itertools import permutations
 from pathlib import Path
 
 from computemesh.node_agent.migration import MigrationError
@@ -84,6 +85,8 @@ def is_allowed_target(target: str) -> bool:
     """Return whether `target` is a normalized absolute path that does not overlap with a reserved path."""
     if not target.startswith("/") or target.startswith("//") or os.path.normpath(target) != target:
         return False
+    if "]" in target:  # It would end the path in CRIU's ``mnt[TARGET]:SOURCE`` option.
+        return False
     return not any(Path(target).is_relative_to(path) or Path(path).is_relative_to(target) for path in RESERVED_PATHS)
 
 
@@ -113,7 +116,12 @@ def restrict_container(requested: ContainerConfig, caller: Caller, task_uid: int
         binds = mounts.select_binds(
             {bind.target: False for bind in requested.binds if bind.target in mounts.SYSTEM_BINDS}
         )
-        binds += _pin_sources((bind for bind in requested.binds if bind.target not in mounts.SYSTEM_BINDS), caller)
+        user_binds = [bind for bind in requested.binds if bind.target not in mounts.SYSTEM_BINDS]
+        binds += _pin_sources(user_binds, caller)
+        # A nested mount point lies in the caller's directory, where a symlink could redirect root's mount to any path.
+        for outer, inner in permutations((Path(bind.target) for bind in user_binds), 2):
+            if inner.is_relative_to(outer):
+                raise MigrationError(f"directories that are shared with tasks must not nest: {inner} is inside {outer}")
         memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
         yield replace(
             requested,

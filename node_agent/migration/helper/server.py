@@ -12,6 +12,7 @@ import secrets
 import shutil
 import signal
 import socket
+import stat
 import subprocess
 import threading
 import time
@@ -103,6 +104,8 @@ class HelperServer:
         self._pids: dict[str, int] = {}
         self._pids_changed = threading.Condition()
         self._image_locks: defaultdict[str, threading.RLock] = defaultdict(threading.RLock)
+        self._directory_locks: defaultdict[str, threading.RLock] = defaultdict(threading.RLock)
+        """Keep a task directory from being replaced while it is used by path. Acquired after the image lock."""
         self._authenticated: set[str] = set()
         """Tasks whose images this helper has written or verified. Only these may be restored."""
         self._checked: dict[str, tuple[Manifest, str]] = {}
@@ -176,23 +179,24 @@ class HelperServer:
     # Process lifecycle
 
     def _launch(self, name: str) -> int:
-        self._check_task_limit()
-        mounts.refresh_network(self._container)
-        directory = mounts.create_task_directory(self._container, name)
-        process = subprocess.run(
-            [*self._module_command, launcher.__name__, name],
-            input=msgspec.json.encode(self._container),
-            capture_output=True,
-            timeout=LAUNCH_TIMEOUT,
-            check=False,
-        )
-        result = json.loads(process.stdout) if process.returncode == 0 else {}
-        if "pid" not in result:
-            shutil.rmtree(directory, ignore_errors=True)
-            reason = result.get("error") or process.stderr.decode(errors="replace").strip()[-300:]
-            raise MigrationError(f"cannot start a migratable task process: {reason}")
-        self._register(name, result["pid"])
-        return int(result["pid"])
+        with self._directory_locks[name]:
+            self._check_task_limit()
+            mounts.refresh_network(self._container)
+            directory = mounts.create_task_directory(self._container, name)
+            process = subprocess.run(
+                [*self._module_command, launcher.__name__, name],
+                input=msgspec.json.encode(self._container),
+                capture_output=True,
+                timeout=LAUNCH_TIMEOUT,
+                check=False,
+            )
+            result = json.loads(process.stdout) if process.returncode == 0 else {}
+            if "pid" not in result:
+                shutil.rmtree(directory, ignore_errors=True)
+                reason = result.get("error") or process.stderr.decode(errors="replace").strip()[-300:]
+                raise MigrationError(f"cannot start a migratable task process: {reason}")
+            self._register(name, result["pid"])
+            return int(result["pid"])
 
     def _check_task_limit(self) -> None:
         if len(self._pids) + len(self._received) >= MAX_TASKS:
@@ -230,7 +234,8 @@ class HelperServer:
 
     def _rename(self, name: str, new_name: str) -> None:
         mounts.validate_name(new_name)
-        with self._pids_changed:
+        first, second = sorted((name, new_name))
+        with self._directory_locks[first], self._directory_locks[second], self._pids_changed:
             self._get_pid(name)
             self._task_directory(name).rename(self._task_directory(new_name))
             self._pids[new_name] = self._pids.pop(name)
@@ -242,13 +247,14 @@ class HelperServer:
         return complete
 
     def _remove(self, name: str) -> None:
-        self._stop_post_copy(name)
-        with self._pids_changed:
-            if pid := self._pids.get(name):
-                processes.kill_tree(pid)
-                self._pids_changed.wait_for(lambda: name not in self._pids, CLEANUP_TIMEOUT)
-        shutil.rmtree(self._image_directory(name), ignore_errors=True)
-        shutil.rmtree(self._task_directory(name), ignore_errors=True)
+        with self._directory_locks[name]:
+            self._stop_post_copy(name)
+            with self._pids_changed:
+                if pid := self._pids.get(name):
+                    processes.kill_tree(pid)
+                    self._pids_changed.wait_for(lambda: name not in self._pids, CLEANUP_TIMEOUT)
+            shutil.rmtree(self._image_directory(name), ignore_errors=True)
+            shutil.rmtree(self._task_directory(name), ignore_errors=True)
 
     # Outgoing tasks
 
@@ -337,11 +343,10 @@ class HelperServer:
             with self._lock_images(name) as images:
                 self._authenticated.discard(name)
                 self._check_task_limit()
-                if name in self._received or name in self._pids:
-                    raise MigrationError(f"task process {name} is already on this node")
+                directory = self._pin_empty_directory(name, stack)
                 handler = self._received[name] = self._start_fault_handler(name)
                 try:
-                    archive.receive(stream, images, self._task_directory(name), manifest.disk + protocol.DISK_MARGIN)
+                    archive.receive(stream, images, directory, manifest.disk + protocol.DISK_MARGIN)
                 except BaseException:
                     self._stop_post_copy(name)
                     # A later request must not sign or restore these unverified images.
@@ -353,12 +358,33 @@ class HelperServer:
                     stack.pop_all(), stream.chain(is_source=False), PageStream(handler.detach_page_socket())
                 )
 
+    def _pin_empty_directory(self, name: str, stack: ExitStack) -> Path:
+        """Return a path to an unused task directory that cannot be redirected until `stack` closes.
+
+        Root writes received files before it can verify their signature, so no task may have put a symlink there.
+        """
+        with self._directory_locks[name]:
+            if name in self._received or name in self._pids:
+                raise MigrationError(f"task process {name} is already on this node")
+            self._check_directory_owner(name)
+            fd = stack.enter_context(protocol.closing_fd(os.open(self._task_directory(name), os.O_DIRECTORY)))
+            if os.listdir(fd):  # noqa: PTH208
+                raise MigrationError(f"the directory of task process {name} is not empty")
+            return Path(f"/proc/self/fd/{fd}")
+
+    def _check_directory_owner(self, name: str) -> None:
+        """Reject a symlink or directory that a root agent's worker created after the original was removed."""
+        status = self._task_directory(name).lstat()
+        if status.st_uid != 0 or not stat.S_ISDIR(status.st_mode):
+            raise MigrationError(f"the directory of task process {name} was replaced")
+
     def _restore(self, name: str) -> RestoredProcess:
-        with self._image_locks[name]:
+        with self._image_locks[name], self._directory_locks[name]:
             if name not in self._authenticated or name in self._pids:
                 raise MigrationError(f"there is no authenticated snapshot of {name} to restore")
             self._authenticated.discard(name)
             mounts.refresh_network(self._container)
+            self._check_directory_owner(name)
             mounts.set_ownership(self._container, self._task_directory(name))
             handler = self._received.pop(name, None) or self._start_fault_handler(name)
             pid = self._run_restore(name, handler)

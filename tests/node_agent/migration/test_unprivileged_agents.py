@@ -25,6 +25,7 @@ from computemesh.node_agent.migration.helper.access import (
     is_allowed_target,
     rejection_reason,
 )
+from computemesh.node_agent.migration.helper.settings import socket_path
 from computemesh.node_agent.migration.postcopy import session
 from computemesh.node_agent.migration.snapshots.store import replay
 from computemesh.node_agent.migration.transfer import archive
@@ -36,6 +37,7 @@ from computemesh.node_agent.migration.transfer.hmac import (
 )
 from computemesh.node_agent.migration.transfer.relay import HELPER_PEER
 from computemesh.node_agent.migration.transfer.stream import RecordStream
+from computemesh.testing.migration_service import private_migration_service
 from tests.node_agent import hostile
 from tests.node_agent.migration.test_compatibility import connected_streams
 from tests.node_agent.migration.unprivileged_host import TIMEOUT, start_host
@@ -122,6 +124,24 @@ def test_no_privilege_escalation(as_user: RunAs) -> None:
 
 
 @pytest.mark.criu
+def test_helper_does_not_follow_symlinks(as_user: RunAs) -> None:
+    errors = as_user(USER, "symlinks")
+    assert "is not empty" in errors["used directory"]
+    assert "cannot write the received files" in errors["replaced directory"]
+    assert "/a/inner is inside /a" in errors["nested mount"]
+
+
+@pytest.mark.criu
+def test_service_survives_many_groups() -> None:
+    script = "import socket, sys; s = socket.socket(socket.AF_UNIX); s.connect(sys.argv[1])"
+    script += "; s.shutdown(1); print(s.recv(999))"
+    with private_migration_service():
+        command = [sys.executable, "-c", script, str(socket_path())]
+        subprocess.check_output(command, extra_groups=list(range(1000, 1300)), timeout=TIMEOUT)
+        assert b"has not opened a session" in subprocess.check_output(command, timeout=TIMEOUT)
+
+
+@pytest.mark.criu
 def test_other_users_rejected(as_user: RunAs) -> None:
     result = as_user(OTHER_USER, "other-user", str(USER))
     assert "Permission denied" in result["refused"]
@@ -169,6 +189,7 @@ def test_caller_and_mount_target_rules() -> None:
         "/home/",
         "/a/../usr",
         "/task/in",
+        "/a]:/home/ada",
     )
     assert [path for path in forbidden if is_allowed_target(path)] == []
 

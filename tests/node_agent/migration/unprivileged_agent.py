@@ -11,6 +11,8 @@ import socket
 import sys
 import time
 from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 from queue import Queue
@@ -22,7 +24,7 @@ import msgspec
 from computemesh.node_agent.executors.process.channel import FrameKind, pack, unpack
 from computemesh.node_agent.executors.process.migratable import MigratableProcess
 from computemesh.node_agent.migration import MigrationError
-from computemesh.node_agent.migration.container.mounts import DEFAULT_TASK_UID, Bind, ContainerConfig
+from computemesh.node_agent.migration.container.mounts import DEFAULT_TASK_UID, SYSTEM_BINDS, Bind, ContainerConfig
 from computemesh.node_agent.migration.helper import install, settings
 from computemesh.node_agent.migration.helper.client import HelperClient
 from computemesh.node_agent.migration.helper.protocol import TaskExited
@@ -35,7 +37,7 @@ from computemesh.protocol.agent import MigrationResolved, MigrationStatus
 from computemesh.protocol.worker import ProcessExited
 from computemesh.sandbox import seccomp
 from computemesh.sandbox.confinement import drop_privileges
-from computemesh.testing import async_wait_for
+from computemesh.testing import async_wait_for, wait_for
 from tests.node_agent import hostile
 from tests.node_agent.fake_driver import Authority
 from tests.node_agent.migration.harness import (
@@ -367,6 +369,67 @@ def escalate(home: Path) -> dict[str, str]:
     return refused | {"sandboxed caller": capture_error(lambda: HelperClient(container).is_alive(name))}
 
 
+def receive_through_symlink(container: ContainerConfig, replace_directory: bool) -> str:
+    """Send an unsigned file whose path contains a task's symlink to a root-only directory."""
+    name, victim = "m-00000006", settings.STATE_DIRECTORY / f"received-{replace_directory}"
+    script = f"ln -s {victim.parent} link; echo >../out; exec sleep 100"
+    helper = HelperClient(replace(container, command=("/bin/sh", "-c", script)))
+
+    def launch() -> None:
+        helper.launch(name)
+        wait_for(lambda: Path(container.tasks_directory, name, "out").stat().st_size, "the symlink")
+
+    launch()
+    with os.fdopen(helper.inspect(name)[1], "rb") as file:
+        manifest = file.read()
+    helper.kill(name)
+    wait_for(lambda: not helper.is_alive(name), "the task to exit")
+    if replace_directory:
+        helper.remove(name)
+        with os.fdopen(helper.prepare(name), "wb") as file:
+            file.write(manifest)
+    helper.check(name)
+    local_end, helper_end = socket.socketpair()
+    stream = RecordStream(local_end, HELPER_PEER)
+    with ThreadPoolExecutor(1) as executor:
+        error = executor.submit(capture_error, lambda: helper.receive(name, False, helper_end.fileno()))
+        if replace_directory:
+            # This exceeds the socket buffer, so it returns only when the helper is receiving.
+            for _ in range(2):
+                stream.send(archive.IMAGE_CHUNK, b"core-1.img", 0, bytes(archive.CHUNK_SIZE))
+            helper.remove(name)
+            launch()
+        stream.send(archive.FILE, f"home/link/{victim.name}".encode(), 0o644, archive.FILE_METADATA.pack(0, 0))
+        stream.send(archive.END, data=bytes(32))
+    helper.close()
+    return f"root created {victim}" if victim.exists() else error.result()
+
+
+def mount_through_symlink(container: ContainerConfig, home: Path) -> str:
+    """Cover the pinned bind sources through a nested mount point, so that root mounts an unchecked directory."""
+    outer, sources = home / "outer", home / "sources"
+    for link, target in ((outer / "inner", settings.BINDS_MOUNT_POINT), (sources / "2", settings.STATE_DIRECTORY)):
+        link.parent.mkdir()
+        link.symlink_to(target)
+    system = [bind for bind in container.binds if bind.target in SYSTEM_BINDS]
+    binds = (*system, Bind(str(outer), "/a"), Bind(str(sources), "/a/inner"), Bind(str(outer), "/b", writable=True))
+    with closing(HelperClient(replace(container, binds=binds, command=("/bin/sleep", "100")))) as helper:
+        mounts = Path(f"/proc/{helper.launch('m-00000007')}/mountinfo").read_text()
+    return next(line for line in mounts.splitlines() if " /b " in line)
+
+
+async def plant_symlinks(home: Path) -> dict[str, str]:
+    """Try to make the helper follow symlinks as root."""
+    home /= "symlinks"
+    home.mkdir()
+    container = await default_container(home)
+    return {
+        "used directory": receive_through_symlink(container, replace_directory=False),
+        "replaced directory": receive_through_symlink(container, replace_directory=True),
+        "nested mount": capture_error(lambda: mount_through_symlink(container, home)),
+    }
+
+
 def access_as_other_user(user: str) -> dict[str, str]:
     """As a user who is not enabled, access the service and another user's tasks."""
     with socket.socket(socket.AF_UNIX) as stream:
@@ -412,6 +475,7 @@ def main() -> None:
         async_scenarios := {
             "migrate": migrate,
             "post_copy": migrate_post_copy,
+            "symlinks": plant_symlinks,
             "mixed": migrate_mixed,
             "snapshot": snapshot_and_restore,
         }
