@@ -25,8 +25,8 @@ def commands() -> None:
 def lab(home: Path | None, arguments: tuple[str, ...]) -> None:
     """Start JupyterLab connected to the mesh.
 
-    Notebooks that use the "Python (ComputeMesh)" kernel run their cells on the mesh. Other arguments are passed to
-    JupyterLab.
+    Choose the "Python (ComputeMesh)" kernel to run Dask code and %%mesh cells on the mesh. Other arguments are passed
+    to JupyterLab.
     """
     if find_spec("jupyterlab") is None:
         raise ConfigurationError("JupyterLab is not installed. Run `pip install jupyterlab`.")

@@ -163,8 +163,8 @@ class Sandbox:
             **inherited,
             "HOME": str(self.work / "home"),
             "TMPDIR": temporary,
-            "USER": "guest",
-            "LOGNAME": "guest",
+            "USER": "computemesh",
+            "LOGNAME": "computemesh",
             "DASK_INTERNAL_INHERIT_CONFIG": _serialize_config(),
         }
 

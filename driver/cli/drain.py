@@ -21,7 +21,7 @@ T = TypeVar("T")
 
 def format_progress(progress: Mapping[str, int]) -> str:
     """Describe the tasks and results that remain on the node."""
-    running, remaining = progress["running"], progress["left"]
+    running, remaining = progress["running"], progress["unreplicated"]
     tasks = f"{format_count(running, 'task')} to finish or migrate"
     results = f"{format_count(remaining, 'result')} ({format_size(progress['bytes'])}) to copy"
     return f"{tasks}, {results}"
@@ -81,7 +81,7 @@ def drain(node: str, timeout: float, as_json: bool, home: Path | None) -> None:
     )
     if as_json:
         click.echo(json.dumps(response))
-    if response.get("left"):
+    if response.get("unreplicated"):
         raise RequestRejectedError(
             f"{node} has no running tasks, but no other node could store {response['left']} of its results. "
             "Add a node or free memory, then drain again. If the node leaves now, these results must be recomputed."

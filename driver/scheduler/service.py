@@ -92,7 +92,7 @@ class SchedulerService:
         except RequestRejectedError as error:
             self._events.record("node-cordoned", f"{name} was not drained, and stays cordoned: {error}", name)
             raise
-        remaining = int(result.get("left", 0))
+        remaining = int(result.get("unreplicated", 0))
         suffix = f", except for {remaining} results that no other node could store" if remaining else ""
         self._events.record("node-drained", f"{name} is drained{suffix}", name, remaining_results=remaining)
         return result

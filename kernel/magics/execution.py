@@ -312,6 +312,6 @@ def _select_outcome(result: TaskOutcome, index: int) -> RunOutcome | BaseExcepti
 
 def interrupt_runs(mesh: Mesh, run: str, keys: list[str]) -> None:
     """Interrupt tasks, with a signal on the process executor or an asynchronous exception in threads."""
-    signaled = mesh.call_plugin("mesh_signal_tasks", keys=keys, how="interrupt") or ()
+    signaled = mesh.call_plugin("mesh_signal_tasks", keys=keys, action="interrupt") or ()
     if set(keys) - set(signaled):
         mesh.client.run(interrupt, run, on_error="ignore")

@@ -229,13 +229,13 @@ class SchedulerQueries:
         waiting = len(self._scheduler.queued) + len(self._scheduler.unrunnable)
         return {"running": {name: count for name, count in running.items() if count}, "waiting": waiting}
 
-    def signal_tasks(self, keys: Iterable[Key], how: str) -> list[Key]:
+    def signal_tasks(self, keys: Iterable[Key], action: str) -> list[Key]:
         """Interrupt or kill task processes. Return the keys for which a signal was sent.
 
         Workers without the process executor are skipped, because an unknown operation closes a Dask worker.
         """
-        if how not in SIGNALS:
-            raise ValueError(f"Invalid signal {how!r}. Use {' or '.join(SIGNALS)}.")
+        if action not in SIGNALS:
+            raise ValueError(f"Invalid signal {action!r}. Use {' or '.join(SIGNALS)}.")
         sent = []
         for key in keys:
             self.before_signal(key)
@@ -243,7 +243,7 @@ class SchedulerQueries:
             ws = ts.processing_on if ts is not None else None
             info = self._registry.workers.get(ws.address) if ws is not None else None
             if info is not None and "process" in info.executors:
-                self._scheduler.worker_send(info.address, {"op": SIGNAL_TASK_OP, "key": key, "how": how})
+                self._scheduler.worker_send(info.address, {"op": SIGNAL_TASK_OP, "key": key, "action": action})
                 sent.append(key)
         return sent
 

@@ -105,10 +105,10 @@ class NodeDrainer:
         """Count a node's assigned tasks (``running``), unreplicated results (``left``) and their size (``bytes``)."""
         info = self._registry.get_by_name(name)
         if info is None or not self._is_connected(info):
-            return {"node": name, "running": 0, "left": 0, "bytes": 0}
+            return {"node": name, "running": 0, "unreplicated": 0, "bytes": 0}
         unreplicated = [ts for ts in info.worker.has_what if len(ts.who_has or ()) < 2]
         size = sum(ts.get_nbytes() for ts in unreplicated)
-        return {"node": name, "running": len(info.worker.processing), "left": len(unreplicated), "bytes": size}
+        return {"node": name, "running": len(info.worker.processing), "unreplicated": len(unreplicated), "bytes": size}
 
     async def drain(self, name: str, timeout: float | None = None) -> dict[str, Any]:
         """Drain a node until it has no tasks and no unreplicated results, or until `timeout` seconds have passed.
@@ -133,7 +133,7 @@ class NodeDrainer:
             # The node state from the driver keeps the node unschedulable, unless it has been uncordoned.
             self._registry.set_unschedulable(name, "")
         remaining = self.get_remaining(name)
-        return {**remaining, "empty": not remaining["running"] and not remaining["left"]}
+        return {**remaining, "empty": not remaining["running"] and not remaining["unreplicated"]}
 
     def _is_connected(self, info: WorkerInfo) -> bool:
         return self._scheduler.workers.get(info.address) is info.worker

@@ -124,7 +124,7 @@ async def test_interrupt_task(mesh: Mesh) -> None:
     await async_wait_for(lambda: any(ws.processing for ws in mesh.scheduler.workers.values()))
     (address,) = mesh.scheduler.workers
     await async_wait_for(lambda: mesh.scheduler.workers[address].metrics.get("mesh", {}).get("processes") == 1)
-    message = {"op": "mesh-signal-task", "key": future.key, "how": "interrupt", "stimulus_id": "test"}
+    message = {"op": "mesh-signal-task", "key": future.key, "action": "interrupt", "stimulus_id": "test"}
     mesh.scheduler.worker_send(address, message)
     with pytest.raises(TaskInterruptedError, match="Interrupted on n1"):
         await future

@@ -275,14 +275,14 @@ class ProcessExecutor(Executor):
         self.pool.close()
         self._threads.shutdown(wait=wait, cancel_futures=cancel_futures)
 
-    def signal(self, key: Key, how: str = "interrupt", **_kwargs: object) -> None:
-        """Stop a task. `how` is ``interrupt`` or ``kill``. Unknown keys are ignored: the task may have finished."""
+    def signal(self, key: Key, action: str = "interrupt", **_kwargs: object) -> None:
+        """Stop a task. `action` is ``interrupt`` or ``kill``. Unknown keys are ignored: the task may have finished."""
         attempt = self.running.get(key)
-        if how not in ("interrupt", "kill"):
-            logger.warning("Ignoring unknown signal %r for task %s", how, key)
+        if action not in ("interrupt", "kill"):
+            logger.warning("Ignoring unknown signal %r for task %s", action, key)
         elif attempt is None:
-            logger.info("Ignoring %s for task %s, which is not running", how, key)
-        elif how == "kill":
+            logger.info("Ignoring %s for task %s, which is not running", action, key)
+        elif action == "kill":
             attempt.kill(StopReason.KILL)
         else:
             self._interrupt(attempt, StopReason.INTERRUPT)

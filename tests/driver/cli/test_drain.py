@@ -39,5 +39,5 @@ def test_action_error_is_raised():
 
 
 def test_format_progress():
-    progress = {"running": 1, "left": 12, "bytes": 2_500_000}
+    progress = {"running": 1, "unreplicated": 12, "bytes": 2_500_000}
     assert drain.format_progress(progress) == "1 task to finish or migrate, 12 results (2.5 MB) to copy"

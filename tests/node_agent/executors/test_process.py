@@ -483,9 +483,9 @@ async def test_no_orphans_after_worker_kill(cluster: Cluster) -> None:
     await future.cancel()
 
 
-def send_signal(cluster: Cluster, key: str, how: str) -> None:
+def send_signal(cluster: Cluster, key: str, action: str) -> None:
     """Signal a task as the scheduler plugin does."""
-    message = {"op": SIGNAL_TASK_OP, "key": key, "how": how, "stimulus_id": "test"}
+    message = {"op": SIGNAL_TASK_OP, "key": key, "action": action, "stimulus_id": "test"}
     cluster.scheduler.worker_send(cluster.worker.address, message)
 
 

@@ -158,7 +158,7 @@ async def test_serves_requests_until_orphaned(tmp_path):
             driver.send(NodesDelta(states={"desk": NodeState()}))
             with pytest.raises(PeerError, match="Unknown scheduler request"):
                 await driver.request("weather")
-            assert (await driver.request("drain", "desk"))["left"] == 1
+            assert (await driver.request("drain", "desk"))["unreplicated"] == 1
         assert (await driver.wait_for(WorkerUpdate, lambda update: update.removed)).node == "desk"
         driver.crash()
         async with asyncio.timeout(20):

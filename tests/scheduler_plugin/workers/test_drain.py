@@ -34,7 +34,7 @@ async def test_drain_moves_tasks_and_results(saturation):
         assert old.status.name == "paused"
         release.set()
         response = await asyncio.wait_for(drain, DEFAULT_TIMEOUT)
-        assert response == {"node": "old", "empty": True, "running": 0, "left": 0, "bytes": 0}
+        assert response == {"node": "old", "empty": True, "running": 0, "unreplicated": 0, "bytes": 0}
         assert await cluster.client.gather(dependents) == [0, 2, 4, 6, 8]
         assert all(len(cluster.scheduler.tasks[future.key].who_has) >= 1 for future in inputs)
         await cluster.workers["old"].close()
@@ -47,7 +47,7 @@ async def test_drain_without_recipients(monkeypatch):
         futures = cluster.client.map(double, range(3))
         await cluster.client.gather(futures)
         response = await cluster.plugin.lifecycle.drainer.drain("only")
-        assert (response["empty"], response["running"], response["left"]) == (False, 0, 3)
+        assert (response["empty"], response["running"], response["unreplicated"]) == (False, 0, 3)
 
 
 async def test_drain_timeout_reports_remaining():
@@ -60,7 +60,7 @@ async def test_drain_timeout_reports_remaining():
         drain = asyncio.create_task(cluster.plugin.lifecycle.drainer.drain("old", 0.2))
         await asyncio.sleep(0)
         remaining = cluster.plugin.lifecycle.drainer.get_remaining("old")
-        assert (remaining["running"], remaining["left"], remaining["bytes"] > 0) == (1, 1, True)
+        assert (remaining["running"], remaining["unreplicated"], remaining["bytes"] > 0) == (1, 1, True)
         assert await drain == {**remaining, "empty": False}
         assert not cluster.plugin.lifecycle.drainer.active_drains
         release.set()
@@ -117,7 +117,7 @@ async def test_thread_tasks_get_no_signals():
         release = latch("release")
         future = cluster.client.submit(held, 1, name="release")
         await async_wait_for(lambda: cluster.state(future) == "processing")
-        assert not await cluster.client.scheduler.mesh_signal_tasks(keys=[future.key], how="kill")
+        assert not await cluster.client.scheduler.mesh_signal_tasks(keys=[future.key], action="kill")
         release.set()
         await future
 
@@ -131,7 +131,7 @@ async def test_process_tasks_get_signals():
             "process", 1, metrics={"mesh": lambda worker: {"executors": ["process"]}},
             executor={"process": ThreadPoolExecutor(1)},
         )  # fmt: skip
-        worker.stream_handlers["mesh-signal-task"] = lambda key, how, **_: signals.append((key, how))
+        worker.stream_handlers["mesh-signal-task"] = lambda key, action, **_: signals.append((key, action))
         release = latch("release")
         with dask.annotate(mesh={"executor": "process", "timeout": "1 min"}):
             future = cluster.client.submit(held, 1, name="release")
@@ -140,7 +140,7 @@ async def test_process_tasks_get_signals():
         assert ts.processing_on.name == "process"
         assert ts.annotations["executor"] == "process"
         assert ts.annotations["mesh"]["timeout"] == 60
-        assert list(await cluster.client.scheduler.mesh_signal_tasks(keys=[future.key], how="interrupt")) == [
+        assert list(await cluster.client.scheduler.mesh_signal_tasks(keys=[future.key], action="interrupt")) == [
             future.key
         ]
         await async_wait_for(lambda: signals)
@@ -159,7 +159,7 @@ async def test_process_task_falls_back_to_thread():
 async def test_unknown_signal_is_rejected():
     async with mesh("a", nodes=(node("a"),)) as cluster:
         with pytest.raises(ValueError, match="'stop'"):
-            await cluster.client.scheduler.mesh_signal_tasks(keys=[], how="stop")
+            await cluster.client.scheduler.mesh_signal_tasks(keys=[], action="stop")
 
 
 async def test_retries_option():
