@@ -33,6 +33,10 @@ def doctor(install: bool, enable: bool, users: tuple[str, ...], key: str, disabl
     """
     from computemesh.node_agent.migration import MigrationError
 
+    if install + enable + disable > 1:
+        raise click.UsageError("Use only one of --install, --enable-migration and --disable-migration at a time.")
+    if (users or key) and not enable:
+        raise click.UsageError("--for and --key require --enable-migration.")
     try:
         if enable or disable:
             _configure_service(enable, users, key)

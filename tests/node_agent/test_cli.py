@@ -9,6 +9,7 @@ from click.testing import CliRunner
 
 from computemesh.exceptions import AgentNotRunningError
 from computemesh.node_agent.cli.commands import status
+from computemesh.node_agent.cli.doctor import doctor
 
 
 @pytest.mark.parametrize(("role", "logged_in"), [("user", True), ("admin", True), ("node", False)])
@@ -19,3 +20,17 @@ def test_status_suggests_nodes_if_logged_in(tmp_path: Path, role: str, logged_in
     assert isinstance(error, AgentNotRunningError)
     assert "`mesh join`" in str(error)
     assert ("`mesh nodes`" in str(error)) is logged_in
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        ("--install --enable-migration --key invalid", "only one of"),
+        ("--enable-migration --disable-migration --key invalid", "only one of"),
+        ("--for alice", "require --enable-migration"),
+    ],
+)
+def test_doctor_rejects_unused_options(arguments: str, message: str) -> None:
+    result = CliRunner().invoke(doctor, arguments)
+    assert result.exit_code == 2
+    assert message in result.output
