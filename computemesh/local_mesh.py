@@ -267,7 +267,7 @@ def _parse_memory(value: str | int, share: float) -> int:
     except (AttributeError, ValueError):
         size = 0
     if size < 256_000_000:
-        raise ConfigurationError(f"Invalid memory_limit={value!r}. Each node needs at least 256MB, such as '2GB'.")
+        raise ConfigurationError(f"Invalid memory_limit={value!r}. Use a size of at least 256MB, such as '2GB'.")
     return size
 
 

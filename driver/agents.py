@@ -88,11 +88,11 @@ class AgentService:
         else:
             self.nodes.mark_left(name, reason)
 
-    def expel(self, name: str) -> None:
+    def remove_from_mesh(self, name: str) -> None:
         """Remove a revoked node and make its agent exit. Do nothing if `name` is not a node."""
         if name in self.events.state.nodes:
             self.nodes.remove(name)
-        self.connections.expel(name, "it was revoked by an administrator")
+        self.connections.remove_from_mesh(name, "it was revoked by an administrator")
 
     def build_welcome(self, scheduler_address: str) -> Welcome:
         """Return the settings that an agent needs after it connects or the scheduler restarts."""
@@ -160,4 +160,4 @@ class AgentService:
 def _check_counter(value: int) -> None:
     # SQLite cannot store larger integers, and one such value would block the usage writes of all nodes.
     if not 0 <= value < 2**63:
-        raise RequestRejectedError("The agent sent an incarnation or sequence number that is out of range.")
+        raise RequestRejectedError(f"The agent's incarnation or sequence number {value} is out of range.")

@@ -60,6 +60,7 @@ class Driver:
         )
         self.wake_on_lan = WakeOnLan(nodes.get_all, connections.send, self.scheduler.request, events.record)
 
+        # Each installation makes two requests: one for the script and one for the wheel.
         self.installer = InstallerService(self.identity, auth.authority.pin, 2 * auth.enrollments_per_minute)
         self.upgrades = UpgradeService(events, nodes, connections, self.scheduler, self.installer)
         topics = TopicBuilder(events, nodes, self.scheduler, self.processes, self.usage, self.prices)

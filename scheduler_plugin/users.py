@@ -124,8 +124,8 @@ class DelegationHandler:
             raise ComputeMeshError(f"{key} does not run on this node")
         users = self._users.find_all_users(ts)
         if len(users) > 1:
-            raise ComputeMeshError(f"Cannot delegate to {key}: it is shared by {' and '.join(sorted(users))}")
+            raise ComputeMeshError(f"Cannot issue credentials to {key}: it is shared by {' and '.join(sorted(users))}")
         if not users:
-            raise ComputeMeshError(f"Cannot delegate to {key}: its user is unknown")
+            raise ComputeMeshError(f"Cannot issue credentials to {key}: its user is unknown")
         (user,) = users
         return user

@@ -15,7 +15,7 @@ RELIABILITY_HALF_LIFE = 30 * 86400.0
 
 
 class HarvestState(StrEnum):
-    """Whether the owner's policy lets the mesh use a node. Set by the agent. Only an available node gets new tasks."""
+    """A node's availability: whether the mesh may use ("harvest") its idle capacity. Set by the agent."""
 
     IN_USE = "in-use"
     BLOCKED_BY_POLICY = "blocked-by-policy"

@@ -147,7 +147,7 @@ def _collect_options(item: Any, attributes: list[object], depth: int) -> None:
             for inner in item.values():
                 _collect_options(inner, attributes, depth + 1)
     elif kind is tuple:
-        if len(item) <= 4:
+        if len(item) <= 4:  # Longer tuples are treated as data and not searched.
             for inner in item:
                 _collect_options(inner, attributes, depth + 1)
     elif callable(item):

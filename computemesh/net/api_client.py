@@ -159,7 +159,9 @@ def _parse_response(status: int, text: bytes, address: str) -> Any:
     try:
         payload = json.loads(text) if text else None
     except ValueError:
-        raise DriverUnreachableError(f"The server at {address} is not a driver: its response is not JSON.") from None
+        raise DriverUnreachableError(
+            f"The server at {address} is not a driver: its response is not JSON. Check the host and port."
+        ) from None
     if status >= 400:
         detail = payload.get("error") if isinstance(payload, dict) else None
         message = detail or f"The driver at {address} returned HTTP status {status}."
@@ -339,7 +341,7 @@ class DriverClient:
             while line := response.readline():
                 if line.strip():
                     yield json.loads(line)
-            raise DriverUnreachableError(f"The driver at {host}:{port} stopped or closed the connection.")
+            raise DriverUnreachableError(f"The driver at {host}:{port} stopped or closed the connection. Try again.")
         except OSError as error:
             raise translate_connection_error(error, host, port) from None
         finally:

@@ -91,7 +91,9 @@ def mdns_drivers(pin: str, timeout: float = MDNS_TIMEOUT, interfaces: Sequence[s
     try:
         zeroconf = Zeroconf(interfaces=list(interfaces) if interfaces else InterfaceChoice.Default)
     except OSError as error:
-        raise DriverUnreachableError(f"Cannot listen for mDNS announcements: {error}") from None
+        raise DriverUnreachableError(
+            f"Cannot listen for mDNS announcements: {error}. Pass the driver's address."
+        ) from None
     try:
         ServiceBrowser(zeroconf, SERVICE_TYPE, Listener())
         if matched.wait(timeout):

@@ -18,7 +18,7 @@ _MAC = re.compile(r"(?:[0-9a-f]{2}:){5}[0-9a-f]{2}")
 def magic_packet(mac: str) -> bytes:
     """Return the magic packet for a lowercase MAC address, such as ``52:54:00:12:34:56``."""
     if not _MAC.fullmatch(mac):
-        raise ValueError(f"Invalid MAC address {mac!r}.")
+        raise ValueError(f"Invalid MAC address {mac!r}. Use the form aa:bb:cc:dd:ee:ff.")
     return b"\xff" * 6 + 16 * bytes.fromhex(mac.replace(":", ""))
 
 

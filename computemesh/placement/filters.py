@@ -68,7 +68,7 @@ def unmet_requirements(requirement: Requirement, node: Node) -> tuple[str, ...]:
         reasons.append(f"has {len(info.gpus)} of {requirement.gpu:g} GPUs")
     if requirement.vram:
         largest = format_size(max((gpu.vram for gpu in info.gpus), default=0))
-        required = max(1, round(requirement.gpu + 0.499))
+        required = max(1, round(requirement.gpu + 0.499))  # rounds a fractional GPU up
         suitable = sum(gpu.vram >= requirement.vram for gpu in info.gpus)
         if suitable < required:
             reasons.append(

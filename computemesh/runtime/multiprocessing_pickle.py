@@ -111,7 +111,7 @@ def _reduce(_pickler: ForkingPickler, value: object) -> Any:
     if not isinstance(value, _Definition) or type(value).__hash__ is None or value not in _records:
         return NotImplemented
     record = _records[value]
-    # The receiver is unknown, so each candidate counts. A copy is avoided if possible: globals may be large.
+    # Globals may be large, so send a copy only if one of the possible receivers lacks the definition.
     if get_spawning_popen() is not None:
         has_definition = [False]
     else:

@@ -279,7 +279,7 @@ def python_directories() -> tuple[str, ...]:
 
 def _symlink_targets(link: Path) -> list[Path]:
     targets: list[Path] = []
-    while link.is_symlink() and len(targets) < 20:
+    while link.is_symlink() and len(targets) < 20:  # symlinks can form a loop
         link = link.parent / os.readlink(link)  # noqa: PTH115
         targets.append(Path(os.path.normpath(link)))
     return targets

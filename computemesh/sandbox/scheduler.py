@@ -175,7 +175,7 @@ def choose_sandbox(setting: str, home: Path, secrets: Iterable[Path] = ()) -> Sc
             return replace(sandbox, reason="; ".join(reasons) if setting == AUTO else explicit)
         reasons.append(f"{sandbox} does not work here: {failure}")
     if setting != AUTO:
-        raise ConfigurationError(f"{explicit}, but {'; '.join(reasons)}. Set it to auto, or install what is missing")
+        raise ConfigurationError(f"{explicit}, but {'; '.join(reasons)}. Set it to auto, or fix that cause")
     return replace(template, reason="; ".join(reasons))
 
 

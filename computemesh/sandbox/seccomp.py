@@ -52,12 +52,12 @@ _UNCHECKED_BY_LANDLOCK = (
     "shmat", "shmctl", "msgsnd", "msgrcv", "msgctl", "semop", "semtimedop", "semctl",
 )  # fmt: skip
 """Calls that affect the same user's files and processes, and that some or all Landlock versions allow."""
-_RECENT = (452, 463, 466, 469)
+_UNCHECKED_SYSCALL_NUMBERS = (452, 463, 466, 469)
 """fchmodat2, setxattrat, removexattrat and file_setattr. Older libseccomp versions do not know these names."""
 _SET_SIGNAL_OWNER = {"fcntl": (8, 15), "fcntl64": (8, 15), "ioctl": (0x8901, 0x8902)}
 """F_SETOWN, F_SETOWN_EX, FIOSETOWN and SIOCSPGRP, which direct SIGIO to any process."""
 
-_ALLOW = 0x7FFF0000
+_SCMP_ACT_ALLOW, _SCMP_ACT_ERRNO = 0x7FFF0000, 0x00050000
 _SCMP_CMP_NE, _SCMP_CMP_MASKED_EQ = 1, 7
 
 
@@ -111,7 +111,7 @@ def deny_host_access(namespaces: bool) -> None:
     Raises
     ------
     OSError
-        libseccomp is not installed, or the kernel refuses the filter.
+        If libseccomp is not installed, or the kernel rejects the filter.
     """
     with _empty_rules() as (seccomp, rules):
 
@@ -123,9 +123,9 @@ def deny_host_access(namespaces: bool) -> None:
         # The kernel ignores the upper half of an int argument.
         block("socket", _Compare(0, _SCMP_CMP_MASKED_EQ, 0xFFFFFFFF, socket.AF_UNIX))
         for kind in (socket.SOCK_DGRAM, socket.SOCK_RAW):  # such a pair can send to any address
-            block("socketpair", _Compare(1, _SCMP_CMP_MASKED_EQ, 0xF, kind))
+            block("socketpair", _Compare(1, _SCMP_CMP_MASKED_EQ, 0xF, kind))  # 0xF is SOCK_TYPE_MASK
         if not namespaces:
-            for call in (*_UNCHECKED_BY_LANDLOCK, *_RECENT):
+            for call in (*_UNCHECKED_BY_LANDLOCK, *_UNCHECKED_SYSCALL_NUMBERS):
                 block(call)
             for name in ("kill", "tgkill", "rt_sigqueueinfo", "rt_tgsigqueueinfo"):
                 block(name, _Compare(0, _SCMP_CMP_NE, os.getpid(), 0))
@@ -135,7 +135,7 @@ def deny_host_access(namespaces: bool) -> None:
                     block(name, _Compare(1, _SCMP_CMP_MASKED_EQ, 0xFFFFFFFF, command))
             # Before Linux 6.2, Landlock allows O_TRUNC if the file is not opened for writing.
             for name, flags in (("open", 1), ("openat", 2)):
-                for mode in (os.O_RDONLY, 3):
+                for mode in (os.O_RDONLY, 3):  # 3 is O_ACCMODE. As a mode, it allows neither reads nor writes.
                     block(name, _Compare(flags, _SCMP_CMP_MASKED_EQ, os.O_TRUNC | 3, os.O_TRUNC | mode))
         if failed := seccomp.seccomp_load(rules):
             raise OSError(-failed, "The kernel rejected the seccomp filter")
@@ -156,7 +156,7 @@ def _empty_rules() -> Iterator[tuple[ctypes.CDLL, int]]:
     seccomp = library()
     if seccomp is None:
         raise OSError(errno.ENOENT, "libseccomp is not installed")
-    rules = seccomp.seccomp_init(_ALLOW)
+    rules = seccomp.seccomp_init(_SCMP_ACT_ALLOW)
     try:
         yield seccomp, rules
     finally:
@@ -198,5 +198,5 @@ def _add_rule(seccomp: ctypes.CDLL, rules: int, name: str | int, error: int, *co
     if number < 0:
         return  # this architecture has no such call
     array = (_Compare * len(conditions))(*conditions)
-    if failed := seccomp.seccomp_rule_add_array(rules, 0x00050000 | error, number, len(conditions), array):
+    if failed := seccomp.seccomp_rule_add_array(rules, _SCMP_ACT_ERRNO | error, number, len(conditions), array):
         raise OSError(-failed, f"libseccomp refused a rule for {name}")

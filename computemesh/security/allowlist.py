@@ -47,7 +47,7 @@ class Allowlist:
         """Return whether `peer` may open a connection."""
         return peer.digest in self._valid and peer.serial not in self.revoked
 
-    def may_stay(self, peer: Peer) -> bool:
+    def may_stay_connected(self, peer: Peer) -> bool:
         """Return whether `peer` may keep a connection that it opened earlier.
 
         A connection can outlive its certificate, which leaves the list after it expires. The connection stays open

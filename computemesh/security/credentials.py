@@ -142,7 +142,7 @@ def load_identity(directory: Path) -> Identity:
             tuple(str(address) for address in metadata.get("previous_addresses", ())),
         )
     except FileNotFoundError:
-        raise NotConnectedError(f"No mesh credentials found in {directory}.") from None
+        raise NotConnectedError(f"No mesh credentials found in {directory}. Run `mesh join` or `mesh login`.") from None
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise AuthenticationError(
             f"Cannot read {file} ({error}). Remove {directory}, then join or log in again."

@@ -81,7 +81,7 @@ class PeerVerifier:
             self._allowlist = Allowlist()
         self._allowlist.apply(update)
         for comm, peer in list(self._connections.items()):
-            if not self._allowlist.may_stay(peer) and not comm.closed():
+            if not self._allowlist.may_stay_connected(peer) and not comm.closed():
                 self.refuse(comm, "certificate-rejected", peer.name, "its certificate was revoked; connection closed")
 
     async def verify(self, comm: Comm, peer: Peer | None) -> Peer:
@@ -102,7 +102,7 @@ class PeerVerifier:
                 raise self.refuse(comm, "certificate-rejected", peer.name, "its certificate was revoked")
             if self._fetch is not None or time.monotonic() > deadline:
                 raise self.refuse(
-                    comm, "certificate-rejected", peer.name, "its certificate is not on the driver's list"
+                    comm, "certificate-rejected", peer.name, "its certificate is not on the driver's allowlist"
                 )
             await asyncio.sleep(POLL_INTERVAL)
         self._connections[comm] = peer

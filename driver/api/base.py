@@ -100,7 +100,9 @@ class ApiHandler(JsonHandler):
         self.peer = self.auth.authenticate(self._identify_caller())
         if self.peer.role not in self.allowed_roles:
             required = " or ".join(sorted(self.allowed_roles))
-            raise RequestRejectedError(f"This requires the {required} role, but your role is {self.peer.role}.", 403)
+            raise RequestRejectedError(
+                f"This requires the {required} role, but your role is {self.peer.role}. Ask an administrator.", 403
+            )
 
     @property
     def remote_ip(self) -> str:

@@ -50,5 +50,5 @@ class RevokeHandler(ApiHandler):
         """Revoke the credentials of a node or user, and close its connections."""
         name = str(self.json_body().get("name", ""))
         serials = self.auth.revoke(name, self.peer.name)
-        self.agents.expel(name)
+        self.agents.remove_from_mesh(name)
         self.write_json({"revoked": name, "certificates": len(serials)})

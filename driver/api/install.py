@@ -52,5 +52,7 @@ class UpgradeHandler(ApiHandler):
         body = self.json_body()
         nodes, max_unavailable = body.get("nodes", []), body.get("max_unavailable", 1)
         if not isinstance(max_unavailable, int) or max_unavailable < 1 or not isinstance(nodes, list):
-            raise RequestRejectedError("'nodes' must be a list of names, and 'max_unavailable' must be at least 1.")
+            raise RequestRejectedError(
+                f"'nodes' must be a list and 'max_unavailable' at least 1, but got {nodes!r} and {max_unavailable!r}."
+            )
         self.write_json(self.upgrades.start([str(name) for name in nodes], max_unavailable))

@@ -112,7 +112,7 @@ class AgentSocket(AuthenticatedSocket):
         if self.ws_connection is not None and not self.ws_connection.is_closing():
             self.write_message(encode(message))
 
-    def expel(self, reason: str) -> None:
+    def remove_from_mesh(self, reason: str) -> None:
         """Make the agent leave the mesh permanently."""
         self.send(Leave(reason=reason))
         self.reject(reason)

@@ -41,7 +41,7 @@ def commands() -> None:
 @commands.command()
 @click.option("--port", type=PORT, help="Local port.  [default: 8792, or a free port]")
 @click.option("--no-browser", is_flag=True, help="Print the URL without opening a browser.")
-@click.option("--link", is_flag=True, help="Print a login URL on the driver, for use on another device, and exit.")
+@click.option("--link", is_flag=True, help="Print a sign-in URL on the driver, for use on another device, and exit.")
 @with_home
 def ui(port: int | None, no_browser: bool, link: bool, home: Path | None) -> None:
     """Open the dashboard in a browser.
@@ -283,7 +283,7 @@ def login(address: str, token: str, ca: str, home: Path | None) -> None:
 
     identity = enroll(address, ca, token, home_directory(home) / "user", roles=(Role.USER, Role.ADMIN))
     click.echo(f"Logged in as {identity.name} ({identity.role}) to {identity.driver}.")
-    click.echo("In a notebook: %load_ext computemesh, then %%mesh in a cell.")
+    click.echo("In a notebook, run `%load_ext computemesh`, then start a cell with `%%mesh`.")
 
 
 @commands.group(name="token")

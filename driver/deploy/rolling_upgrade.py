@@ -156,9 +156,9 @@ class UpgradeService:
         if reply == "upgrade-failed":
             return UpgradeOutcome.FAILED
         if not reply:
-            raise RequestRejectedError("the agent did not reconnect after the upgrade", 503)
+            raise RequestRejectedError("the agent did not reconnect after the upgrade. Check the node's log", 503)
         if not await self._wait_until_ready(name):
-            raise RequestRejectedError("the worker did not start after the upgrade", 503)
+            raise RequestRejectedError("the worker did not start after the upgrade. Check the node's log", 503)
         return UpgradeOutcome.DONE
 
     async def _request(self, name: str, command: Message, timeout: float) -> str:

@@ -214,7 +214,7 @@ class AgentConnection(Protocol):
     def send(self, message: Message) -> None:
         """Send a message if the connection is open."""
 
-    def expel(self, reason: str) -> None:
+    def remove_from_mesh(self, reason: str) -> None:
         """Instruct the agent to leave the mesh permanently."""
 
     def disconnect(self) -> None:
@@ -250,10 +250,10 @@ class ConnectedAgents:
             connection.send(message)
         return connection is not None
 
-    def expel(self, name: str, reason: str) -> None:
+    def remove_from_mesh(self, name: str, reason: str) -> None:
         """Instruct a node to leave permanently, if it is connected."""
         if name in self._connections:
-            self._connections[name].expel(reason)
+            self._connections[name].remove_from_mesh(reason)
 
 
 def describe_nodes(

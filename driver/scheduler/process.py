@@ -27,6 +27,7 @@ from computemesh.sandbox.layers import Layer
 from computemesh.sandbox.scheduler import SchedulerSandbox
 from computemesh.sandbox.selection import boot_id
 from computemesh.security.credentials import write_private
+from computemesh.utils.errors import log_and_suppress
 
 STATE_FILE = "scheduler.json"
 """Name of the file in the driver's directory that describes the scheduler process."""
@@ -205,7 +206,7 @@ def _copy_identity(source: Path, work: Path, user: int | None) -> None:
 
 def _remove(work: Path) -> None:
     # Leftovers must not prevent a restart: the next scheduler gets a new directory.
-    with contextlib.suppress(OSError, RecursionError):
+    with log_and_suppress(OSError, RecursionError):
         _check_owner(work)
         scratch.remove(work)
         shutil.rmtree(work)

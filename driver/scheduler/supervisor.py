@@ -194,7 +194,7 @@ class SchedulerSupervisor:
             started_at = asyncio.get_running_loop().time()
             await self._run_once()
             uptime = asyncio.get_running_loop().time() - started_at
-            delay = 0.5 if uptime > 30 else min(30.0, delay * 2)
+            delay = 0.5 if uptime > 30 else min(30.0, delay * 2)  # back off only in a crash loop
             await asyncio.sleep(delay)
 
     async def _adopt(self) -> None:

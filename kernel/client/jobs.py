@@ -286,7 +286,7 @@ def keep(
     futures = list(futures) if isinstance(futures, Iterable) else [futures]
     validate_job_name(name)
     if not futures:
-        raise InvalidRequirementError(f"Cannot keep job={name!r}, because it has no tasks.")
+        raise InvalidRequirementError(f"Cannot keep job={name!r}, because it has no tasks. Pass at least one future.")
     client, keys, now = futures[0].client, [future.key for future in futures], time.time()
     title = title or str(keys[0]).partition("-")[0]
     record = DetachedJobRecord(name, _get_user(), kind, title, len(keys), now, now + parse_ttl(ttl))
@@ -372,7 +372,9 @@ def validate_job_name(name: object) -> None:
     """Raise `InvalidRequirementError` if `name` is not a valid job name."""
     if not isinstance(name, str) or not _NAME_PATTERN.fullmatch(name) or name.isdigit():
         raise invalid_value_error(
-            "job", name, "a non-numeric name of up to 64 letters, digits, dots and hyphens, such as 'fit-1'"
+            "job",
+            name,
+            "a non-numeric name of up to 64 letters, digits, dots, underscores and hyphens, such as 'fit-1'",
         )
 
 

@@ -31,9 +31,9 @@ class NodeOverview:
     available : bool
         Whether the node currently accepts tasks.
     cores : float
-        Number of shared CPU cores.
+        Number of CPU cores offered to the mesh.
     ram : int
-        Shared memory in bytes, or 0 if unknown.
+        Memory offered to the mesh in bytes, or 0 if unknown.
     gpus : tuple of str
         Model and memory size of each GPU.
     load : float or None

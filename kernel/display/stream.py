@@ -50,6 +50,7 @@ class CellOutputLog:
     def add(self, index: int, stream: str, text: str) -> None:
         """Append text to the log of a run."""
         *lines, rest = (self._partial.get((index, stream), "") + text).split("\n")
+        # A progress bar never ends its line, so drop its overwritten text when the line gets long.
         self._partial[index, stream] = rest.rsplit("\r", 1)[-1] if len(rest) > 10_000 else rest
         for line in lines:
             if self._size > MAX_LOG_CHARACTERS:

@@ -22,7 +22,7 @@ WHERE_VARIABLES: dict[str, str] = {
     "site": "site name",
     "pools": "pool names, as in 'gpu' in pools",
     "os": "linux, windows or darwin",
-    "cores": "shared CPU cores",
+    "cores": "CPU cores offered to the mesh",
     "ram": "memory in GB",
     "gpus": "number of GPUs",
     "vram": "largest GPU's memory in GB",

@@ -133,7 +133,7 @@ def plan_batch(notebooks: Sequence[Path], out: Path, parameters: Mapping[str, An
         except OSError as error:
             raise ConfigurationError(f"Cannot read {source}: {error.strerror}.") from None
         except (ValueError, KeyError, TypeError):
-            raise ConfigurationError(f"{source} is not a valid Jupyter notebook.") from None
+            raise ConfigurationError(f"{source} is not a valid Jupyter notebook. Pass an .ipynb file.") from None
         encoded_parameters = json.dumps(parameters, sort_keys=True, default=str).encode()
         items[target] = BatchItem(source, target, hashlib.sha256(text + encoded_parameters).hexdigest()[:32])
     return list(items.values())

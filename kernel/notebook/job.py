@@ -26,6 +26,7 @@ class NotebookJob:
     notebook: str
     """Notebook document as JSON."""
     run: str
+    """ID of this execution, which is included in each message on the Dask event `topic`."""
     topic: str
     kernel_name: str
     live_text: bool = False
@@ -45,6 +46,7 @@ class NotebookOutcome:
     notebook: str
     node: str
     messages: int
+    """Number of progress messages that the node sent."""
     interrupted: bool = False
 
 

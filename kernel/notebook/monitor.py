@@ -266,7 +266,8 @@ class NotebookMonitor:
                     node_restarts[cell] = node_restarts.get(cell, 0) + 1
                     if node_restarts[cell] > MAX_NODE_RESTARTS:
                         raise TaskInterruptedError(
-                            f"Giving up after {MAX_NODE_RESTARTS} restarts: the node was lost again after cell {cell}."
+                            f"Giving up after {MAX_NODE_RESTARTS} restarts: the node was lost again after cell {cell}. "
+                            "Run `mesh failures` to see the causes."
                         ) from None
                     logger.warning("Resuming the notebook after cell %d", cell)
                 except DeadKernelError as error:

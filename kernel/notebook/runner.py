@@ -120,7 +120,7 @@ class _ReportingClient(NotebookClient):
         reply = self._call_in_kernel(f"save({str(file)!r}, {self._directory!r}, {self._job.max_state_size})")
         self.report(kind="state", cell=index + 1, file=str(file), **reply)
         if reply["bytes"]:
-            self._states.wait_until_read(file)
+            self._states.wait_until_fetched(file)
         self._states.record_duration(time.monotonic() - start)
 
     def _restore(self, state: bytes) -> None:
@@ -173,7 +173,7 @@ class _StateFiles:
     def record_duration(self, seconds: float) -> None:
         self._spent += seconds
 
-    def wait_until_read(self, file: Path) -> None:
+    def wait_until_fetched(self, file: Path) -> None:
         """Wait until the client has fetched `file`, so that a crash in the next cell cannot lose it."""
         deadline = time.monotonic() + FETCH_TIMEOUT
         while not fetched_marker(file).exists() and time.monotonic() < deadline:
@@ -181,7 +181,7 @@ class _StateFiles:
 
     @property
     def socket_prefix(self) -> Path:
-        return self._directory / "k"
+        return self._directory / "k"  # short, because Unix socket paths are limited to about 100 bytes
 
     def cell_file(self, index: int) -> Path:
         return self._directory / f"cell-{index}"

@@ -16,7 +16,7 @@ from computemesh.kernel.remote.hooks import patch_ipython, patch_tqdm, patch_war
 from computemesh.kernel.remote.sink import BATCH_SECONDS, OutputSink, current_sink, use_sink
 
 _process_descriptors: DescriptorCapture | None = None
-_captures = 0
+_capture_count = 0
 _captures_lock = threading.Lock()
 
 
@@ -150,19 +150,19 @@ def _flush_original_streams() -> None:
 
 
 def _replace_streams() -> None:
-    global _captures  # concurrent runs share sys.stdout and sys.stderr
+    global _capture_count  # concurrent runs share sys.stdout and sys.stderr
     with _captures_lock:
-        _captures += 1
-        if _captures == 1:
+        _capture_count += 1
+        if _capture_count == 1:
             sys.stdout = _SinkStream("stdout", sys.stdout)
             sys.stderr = _SinkStream("stderr", sys.stderr)
 
 
 def _restore_streams() -> None:
-    global _captures
+    global _capture_count
     with _captures_lock:
-        _captures -= 1
-        if _captures == 0:
+        _capture_count -= 1
+        if _capture_count == 0:
             if isinstance(sys.stdout, _SinkStream):
                 sys.stdout = sys.stdout.original
             if isinstance(sys.stderr, _SinkStream):

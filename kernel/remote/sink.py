@@ -215,6 +215,7 @@ def _merge_adjacent(pending: list[tuple[str, str]]) -> list[tuple[str, str]]:
 
 
 def _estimate_size(data: Mapping[str, Any]) -> int:
+    """Return the approximate bytes of a MIME bundle. A JSON value counts as 1 kB, to avoid serializing it."""
     return sum(len(value) if isinstance(value, str | bytes) else 1000 for value in data.values())
 
 

@@ -87,13 +87,13 @@ def explain_status(
             if first.end_time is None or reason.end_time is None or reason.end_time > first.end_time
         ),
     ]
-    outlook = _format_outlook(
+    next_availability = _format_next_availability(
         reasons, _estimate_available_time(policy, observation, status, now, reasons), status, now, paused_until
     )
-    return f"{prefix}: {', and '.join(reason.text for reason in relevant)}{outlook}."
+    return f"{prefix}: {', and '.join(reason.text for reason in relevant)}{next_availability}."
 
 
-def _format_outlook(
+def _format_next_availability(
     reasons: list[Reason],
     available_time: dt.datetime | None,
     status: AvailabilityStatus,

@@ -63,7 +63,7 @@ def pause(duration: tuple[str, ...], home: Path | None) -> None:
         except ValueError as error:
             raise click.BadParameter(f"Invalid duration {text!r}. {error}", param_hint="DURATION") from None
         if seconds <= 0:
-            raise click.BadParameter("Use a duration above 0, such as 2h.", param_hint="DURATION")
+            raise click.BadParameter(f"Invalid duration {text!r}. Use one above 0, such as 2h.", param_hint="DURATION")
     click.echo(_call_agent(home, "pause", seconds=seconds)["message"])
 
 

@@ -273,7 +273,9 @@ async def _connect(identity: Identity, host: str, port: int) -> WebSocketClientC
     except HTTPClientError as error:
         raise _translate_http_error(error, host, port) from None
     except WebSocketError:
-        raise DriverUnreachableError(f"The server at {host}:{port} is not a ComputeMesh driver.") from None
+        raise DriverUnreachableError(
+            f"The server at {host}:{port} is not a ComputeMesh driver. Check the host and port."
+        ) from None
     except OSError as error:
         raise translate_connection_error(error, host, port) from None
 
@@ -288,7 +290,7 @@ def _translate_http_error(error: HTTPClientError, host: str, port: int) -> Drive
             message
             or f"The driver at {host}:{port} rejected this node's certificate. Run `mesh join` with a new token."
         )
-    if error.code == 599:
+    if error.code == 599:  # Tornado's code for a request without a response
         return DriverUnreachableError(f"No response from the driver at {host}:{port}: {error.message}")
     fallback = f"The driver at {host}:{port} returned HTTP status {error.code}."
     if error.code >= 500:

@@ -382,7 +382,7 @@ def _read_header(descriptor: Path) -> bytes:
 def _list_mapped_files(pid: int) -> set[str]:
     paths = set()
     for line in Path(f"/proc/{pid}/maps").read_text("utf-8", "replace").splitlines():
-        fields = line.split(None, 5)
+        fields = line.split(None, 5)  # address, permissions, offset, device, inode, path
         if len(fields) == 6 and fields[4] != "0" and not fields[5].startswith(ANONYMOUS_MAPPINGS):
             paths.add(fields[5])
     return {path for path in paths if not path.endswith(" (deleted)")}

@@ -87,14 +87,14 @@ class MigrationManager:
         with self._allowlist_lock:
             self._allowlist.apply(update)
             for stream in self._verified:
-                if not self._allowlist.may_stay(stream.peer):
+                if not self._allowlist.may_stay_connected(stream.peer):
                     stream.shutdown()
 
     def _verify(self, stream: RecordStream) -> None:
         with self._allowlist_lock:
             if not self._allowlist.may_connect(stream.peer):
                 raise MigrationError(
-                    f"the certificate of {stream.peer.name} was revoked or is not on the driver's list"
+                    f"the certificate of {stream.peer.name} was revoked or is not on the driver's allowlist"
                 )
             self._verified.add(stream)
 
@@ -440,9 +440,11 @@ class MigrationManager:
             async with asyncio.timeout(ANNOUNCEMENT_TIMEOUT):
                 announcement = await asyncio.shield(self._get_announcement(offer.transfer_id))
         except TimeoutError:
-            raise MigrationError(f"the driver has not announced {offer.name}") from None
+            raise MigrationError(f"the driver has not announced the transfer of {offer.name}") from None
         if (announcement.source, announcement.name) != (source, offer.name):
-            raise MigrationError(f"the driver has announced {announcement.name} from {announcement.source}")
+            raise MigrationError(
+                f"the driver announced {announcement.name} from {announcement.source}, not {offer.name} from {source}"
+            )
         del self._announcements[offer.transfer_id]
         if announcement.snapshot_only:
             return announcement

@@ -62,7 +62,9 @@ def run(sandbox: Sandbox, refresh: bool = False) -> MigrationSupport:
     if reason := _find_missing_prerequisite():
         raise MigrationError(reason)
     if sandbox.layer is Layer.OFF:
-        raise MigrationError("migration requires the sandbox, which is disabled by computemesh.agent.sandbox")
+        raise MigrationError(
+            "migration requires the sandbox, which is disabled by computemesh.agent.sandbox. Set it to auto"
+        )
     cache_key = [boot_id(), socket_path().stat().st_mtime_ns, str(sandbox.layer)]
     cache_path = (private_directory() or get_install_directory().parent) / "migration-self-test.json"
     with log_and_suppress(OSError, ValueError, KeyError, TypeError):  # The cache is missing or has another format.
@@ -92,7 +94,7 @@ def _find_missing_prerequisite() -> str:
     if not LINUX:
         return "only Linux supports migration"
     if not config.get("agent.migration"):
-        return "migration is disabled by computemesh.agent.migration"
+        return "migration is disabled by computemesh.agent.migration. Set it to true"
     if not Path("/proc/self/ns/time").exists():
         return "migration requires time namespaces (Linux 5.6 or later)"
     if os.access(socket_path(), os.F_OK):
@@ -125,7 +127,7 @@ def _probe(sandbox: Sandbox) -> MigrationSupport:
 def _time_dump_and_restore(helper: HelperClient, container: ContainerConfig) -> tuple[float, float]:
     heartbeat = Path(container.tasks_directory, PROCESS_NAME, OUTBOX_FILE)
     pid = helper.launch(PROCESS_NAME)
-    if get_process_state(pid) == "X":
+    if get_process_state(pid) == "X":  # dead, or not visible in /proc
         raise MigrationError("the agent cannot see task processes, because /proc is mounted with hidepid")
     _wait_for_heartbeat(heartbeat)
     os.close(helper.inspect(PROCESS_NAME)[1])
@@ -147,7 +149,7 @@ def _wait_for_heartbeat(heartbeat: Path) -> None:
     before, deadline = _get_mtime(heartbeat), time.monotonic() + HEARTBEAT_TIMEOUT
     while _get_mtime(heartbeat) == before:
         if time.monotonic() > deadline:
-            raise MigrationError(f"the test process made no progress for {HEARTBEAT_TIMEOUT:g} s")
+            raise MigrationError(f"the test process made no progress for {HEARTBEAT_TIMEOUT:g} s. Retry `mesh doctor`")
         time.sleep(0.002)
 
 

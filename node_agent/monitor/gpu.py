@@ -35,7 +35,7 @@ class GpuMonitor:
         if not self._handles:
             return (0, 0)
         version = int(self._nvml.nvmlSystemGetCudaDriverVersion_v2())
-        return version // 1000, version % 1000 // 10
+        return version // 1000, version % 1000 // 10  # NVML encodes 12.2 as 12020
 
     def sample(self) -> tuple[GpuSample, ...]:
         """Return each GPU's metrics. Unavailable values are 0, or None for the temperature."""

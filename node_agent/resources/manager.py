@@ -213,7 +213,7 @@ class ResourceManager:
             if communication is not None:
                 await communication
             self._process, self.suspended = None, False
-        return 128 - code if bubblewrap and code > 128 else code
+        return 128 - code if bubblewrap and code > 128 else code  # bubblewrap reports signal N as 128 + N
 
     async def _spawn(self, command: Sequence[str]) -> Process:
         self.starting = True

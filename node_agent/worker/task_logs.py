@@ -67,7 +67,7 @@ def _capture(stream: TextIO | None) -> None:
         written = original(text)
         tail = get_tail() or _open_tail()
         if tail is not None:
-            # `Tail.add` is inlined because some tasks print millions of lines.
+            # `LogTail.add` is inlined because some tasks print millions of lines.
             tail.chunks.append(text)
             tail.size += len(text)
             if tail.size > 2 * MAX_LOG_CHARACTERS:

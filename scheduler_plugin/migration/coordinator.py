@@ -179,7 +179,7 @@ class TargetSelector:
         if info is None:
             raise ComputeMeshError(f"{node} has no worker. Run `mesh nodes` to list nodes.")
         if info is source:
-            raise ComputeMeshError(f"{ts.key} is already running on {node}.")
+            raise ComputeMeshError(f"{ts.key} is already running on {node}. Choose another node.")
         if reason := self._check_target(ts, info, urgent=True):
             raise ComputeMeshError(f"Cannot migrate {ts.key}: {node} {reason}.")
         return info
@@ -206,7 +206,7 @@ class ActiveMigration:
     deadline: float
     phase: MigrationPhase = MigrationPhase.TRANSFER
     replaced_worker: str = ""
-    """Address of the worker that had the primary attempt before the handover."""
+    """Address of the worker that had the primary attempt before the target was promoted."""
     frozen_seconds: float = 0.0
     """Downtime before the process arrived."""
     arrived_at: float = 0.0
@@ -312,7 +312,7 @@ class MigrationCoordinator:
         if (
             migration is not None
             and migration.target_address == worker
-            and migration.phase in (MigrationPhase.HANDOVER, MigrationPhase.HANDOVER_ORPHANED)
+            and migration.phase in (MigrationPhase.RESUMING, MigrationPhase.RESUMING_ORPHANED)
         ):
             self._fail(migration, f"{migration.target} could not resume the task")
 
@@ -466,7 +466,7 @@ class MigrationCoordinator:
         for migration in list(self.in_progress.values()):
             target = workers.get(migration.target_address)
             if target is not None and target.node is not None and target.node.harvest is not HarvestState.AVAILABLE:
-                if migration.phase is not MigrationPhase.HANDOVER_ORPHANED:
+                if migration.phase is not MigrationPhase.RESUMING_ORPHANED:
                     self._fail(migration, f"{migration.target} was reclaimed by its owner")
             elif (
                 migration.phase in (MigrationPhase.TRANSFER, MigrationPhase.TRANSFER_ORPHANED)
@@ -476,12 +476,12 @@ class MigrationCoordinator:
             elif self._ack_timed_out(migration, now):
                 self._fail(migration, f"{migration.source} is not responding")
             elif (
-                migration.phase is MigrationPhase.HANDOVER
+                migration.phase is MigrationPhase.RESUMING
                 and not migration.resumed_at
                 and now > migration.arrived_at + ARRIVAL_TIMEOUT
             ):
                 self._fail(migration, f"{migration.target} had no free thread")
-            elif migration.phase is MigrationPhase.HANDOVER and now > migration.arrived_at + TRANSFER_TIMEOUT:
+            elif migration.phase is MigrationPhase.RESUMING and now > migration.arrived_at + TRANSFER_TIMEOUT:
                 self._fail(migration, "the post-copy memory transfer timed out")
         for key, process in list(self.migratable.items()):
             info = workers.get(process.address)
@@ -569,7 +569,7 @@ class MigrationCoordinator:
                 "and check with `mesh doctor` that its node supports migration."
             )
         if key in self.in_progress:
-            raise ComputeMeshError(f"{key} is already migrating to {self.in_progress[key].target}.")
+            raise ComputeMeshError(f"{key} is already migrating to {self.in_progress[key].target}. Try again later.")
         source = self._registry.workers[process.address]
         migration = self._start(key, self._targets.resolve_target(ts, process, source, node), "requested by a user")
         if migration is None:

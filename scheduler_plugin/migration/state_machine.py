@@ -24,10 +24,10 @@ class MigrationPhase(StrEnum):
     """The source has the primary attempt."""
     TRANSFER_ORPHANED = auto()
     """The source's worker was removed, but the process can still arrive."""
-    HANDOVER = auto()
+    RESUMING = auto()
     """The target has the primary attempt, but has not confirmed that it runs."""
-    HANDOVER_ORPHANED = auto()
-    """Like `HANDOVER`, but the source's worker was removed."""
+    RESUMING_ORPHANED = auto()
+    """Like `RESUMING`, but the source's worker was removed."""
 
 
 class MigrationEvent(StrEnum):
@@ -67,20 +67,20 @@ _DISCARD = (MigrationAction.KILL_TARGET, MigrationAction.KILL_SOURCE)
 _PROMOTE = (MigrationAction.PROMOTE_TARGET,)
 
 _TRANSITIONS: dict[tuple[MigrationPhase, MigrationEvent], tuple[MigrationPhase | None, tuple[MigrationAction, ...]]] = {
-    (MigrationPhase.TRANSFER, MigrationEvent.ARRIVED): (MigrationPhase.HANDOVER, _PROMOTE),
+    (MigrationPhase.TRANSFER, MigrationEvent.ARRIVED): (MigrationPhase.RESUMING, _PROMOTE),
     (MigrationPhase.TRANSFER, MigrationEvent.FAILED): (None, _ROLL_BACK),
     (MigrationPhase.TRANSFER, MigrationEvent.SOURCE_LOST): (MigrationPhase.TRANSFER_ORPHANED, ()),
     (MigrationPhase.TRANSFER, MigrationEvent.TASK_ENDED): (None, _DISCARD),
-    (MigrationPhase.TRANSFER_ORPHANED, MigrationEvent.ARRIVED): (MigrationPhase.HANDOVER_ORPHANED, _PROMOTE),
+    (MigrationPhase.TRANSFER_ORPHANED, MigrationEvent.ARRIVED): (MigrationPhase.RESUMING_ORPHANED, _PROMOTE),
     (MigrationPhase.TRANSFER_ORPHANED, MigrationEvent.FAILED): (None, _ROLL_BACK),
     (MigrationPhase.TRANSFER_ORPHANED, MigrationEvent.TASK_ENDED): (None, _DISCARD),
-    (MigrationPhase.HANDOVER, MigrationEvent.RESUMED): (None, _COMMIT),
-    (MigrationPhase.HANDOVER, MigrationEvent.FAILED): (None, (MigrationAction.DEMOTE_TARGET, *_ROLL_BACK)),
-    (MigrationPhase.HANDOVER, MigrationEvent.SOURCE_LOST): (MigrationPhase.HANDOVER_ORPHANED, ()),
-    (MigrationPhase.HANDOVER, MigrationEvent.TASK_ENDED): (None, _DISCARD),
-    (MigrationPhase.HANDOVER_ORPHANED, MigrationEvent.RESUMED): (None, _COMMIT),
-    (MigrationPhase.HANDOVER_ORPHANED, MigrationEvent.FAILED): (None, _ROLL_BACK),
-    (MigrationPhase.HANDOVER_ORPHANED, MigrationEvent.TASK_ENDED): (None, _DISCARD),
+    (MigrationPhase.RESUMING, MigrationEvent.RESUMED): (None, _COMMIT),
+    (MigrationPhase.RESUMING, MigrationEvent.FAILED): (None, (MigrationAction.DEMOTE_TARGET, *_ROLL_BACK)),
+    (MigrationPhase.RESUMING, MigrationEvent.SOURCE_LOST): (MigrationPhase.RESUMING_ORPHANED, ()),
+    (MigrationPhase.RESUMING, MigrationEvent.TASK_ENDED): (None, _DISCARD),
+    (MigrationPhase.RESUMING_ORPHANED, MigrationEvent.RESUMED): (None, _COMMIT),
+    (MigrationPhase.RESUMING_ORPHANED, MigrationEvent.FAILED): (None, _ROLL_BACK),
+    (MigrationPhase.RESUMING_ORPHANED, MigrationEvent.TASK_ENDED): (None, _DISCARD),
 }
 
 

@@ -54,6 +54,7 @@ class SlotTracker:
             mean = scheduler.total_occupancy / scheduler.total_nthreads
             idle = occ < threads * mean / 2
             if not idle and assigned > threads:
+                # Dask's thresholds: the backlog per thread exceeds both 0.4 s and 1.9 times the mean occupancy.
                 saturated = 0.4 < occ * (assigned - threads) / (assigned * threads) > 1.9 * mean
         if idle:
             if address not in scheduler.idle:

@@ -307,7 +307,7 @@ class DuplicateAttempts:
             if ts is not None and ts.state == "processing":
                 self.promote(ts, message["worker"])
 
-    def absorb_error(self, message: WorkerMessage) -> bool:
+    def consume_error(self, message: WorkerMessage) -> bool:
         """Consume the error of an attempt if another one still runs. Only the last attempt can fail the task."""
         key, worker, run_id = message["key"], message["worker"], message["run_id"]
         if self.by_key.get(key) and (ts := self._scheduler.tasks.get(key)) is not None:
@@ -315,7 +315,7 @@ class DuplicateAttempts:
             self.history.record_outcome(ts, worker, run_id, AttemptOutcome.ERRED, error, get_compute_span(message))
         return self._drop_failed(key, worker, run_id)
 
-    def absorb_reschedule(self, message: WorkerMessage) -> bool:
+    def consume_reschedule(self, message: WorkerMessage) -> bool:
         """Consume the reschedule request of an attempt if another one still runs."""
         ts, worker = self._scheduler.tasks.get(message["key"]), message.get("worker", "")
         run_id = self.get_run_ids(ts).get(worker) if ts is not None else None

@@ -102,7 +102,7 @@ class NodeDrainer:
         return min(candidates, key=cost, default=None)
 
     def get_remaining(self, name: str) -> dict[str, Any]:
-        """Count a node's assigned tasks (``running``), unreplicated results (``left``) and their size (``bytes``)."""
+        """Count a node's assigned tasks (``running``), its ``unreplicated`` results and their size (``bytes``)."""
         info = self._registry.get_by_name(name)
         if info is None or not self._is_connected(info):
             return {"node": name, "running": 0, "unreplicated": 0, "bytes": 0}

@@ -104,7 +104,7 @@ class ExternalWorkerMonitor(WorkerPlugin):
             version = nvml.nvmlSystemGetCudaDriverVersion()
         except nvml.NVMLError:
             return [0, 0]
-        return [version // 1000, version % 1000 // 10]
+        return [version // 1000, version % 1000 // 10]  # NVML encodes 12.2 as 12020
 
 
 def _open_gpus() -> tuple[Any, list[Any]]:

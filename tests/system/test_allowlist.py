@@ -76,7 +76,7 @@ async def test_client_refuses_forged_scheduler(shared_cluster, tmp_path):
     forged = forge(shared_cluster, tmp_path, Role.SCHEDULER, "scheduler")
     security = client_security(shared_cluster.api.identity, shared_cluster.api.status())
     async with listen("tls://127.0.0.1", lambda comm: comm.close(), ssl_context=forged.server_context()) as listener:
-        with pytest.raises(CommClosedError, match="not on the driver's list"):
+        with pytest.raises(CommClosedError, match="not on the driver's allowlist"):
             await connect(listener.contact_address, **security.get_connection_args("client"))
 
 

@@ -60,8 +60,8 @@ def read_memory_image(images: Path, pid: int) -> MemoryImage:
     """Parse the memory images of a process, or raise `MigrationError` if they are invalid."""
     try:
         (memory,) = _read_messages(images / f"mm-{pid}.img")
-        vmas = (_parse_integers(data) for field, _, data in _parse_fields(memory) if field == 14)
-        areas = [(vma[1], vma[2]) for vma in vmas]
+        vmas = (_parse_integers(data) for field, _, data in _parse_fields(memory) if field == 14)  # mm_entry.vmas
+        areas = [(vma[1], vma[2]) for vma in vmas]  # vma_entry.start and vma_entry.end
         header, *entries = map(_parse_integers, _read_messages(images / f"pagemap-{pid}.img"))
         pagemap, written = [], 0
         for entry in entries:

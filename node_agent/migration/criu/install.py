@@ -93,7 +93,7 @@ def _download_packages(state: Path, mirror: str) -> list[Path]:
     }
     apt_get = ["apt-get", "-qq", *(arg for name, value in options.items() for arg in ("-o", f"{name}={value}"))]
     _run(*apt_get, "update")
-    _run(*apt_get, "--yes", "--download-only", "install", "criu", "python3-pycriu-")
+    _run(*apt_get, "--yes", "--download-only", "install", "criu", "python3-pycriu-")  # "-" excludes a package
     return sorted((state / "cache" / "archives").glob("*.deb"))
 
 

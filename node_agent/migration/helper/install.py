@@ -207,7 +207,7 @@ def _resolve_user(name: str) -> int:
     try:
         return int(name) if name.isdigit() else pwd.getpwnam(name).pw_uid
     except KeyError:
-        raise MigrationError(f"user {name!r} does not exist") from None
+        raise MigrationError(f"user {name!r} does not exist. Pass a local account to --for") from None
 
 
 def _load_previous_settings() -> ServiceSettings:

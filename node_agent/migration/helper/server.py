@@ -95,7 +95,7 @@ class HelperServer:
     ) -> None:
         self._channel, self._container, self._criu = channel, container, criu
         self._key, self._module_command = key, module_command
-        self._inspector = compatibility.ManifestBuilder(container, criu)
+        self._manifest_builder = compatibility.ManifestBuilder(container, criu)
         self._lower_priority = container.lower_priority and not container.dedicated
         self._request_slots = threading.BoundedSemaphore(MAX_CONCURRENT_REQUESTS)
         self._post_copy_slots = threading.BoundedSemaphore(MAX_POST_COPY_TRANSFERS)
@@ -263,7 +263,7 @@ class HelperServer:
             self._wait_for_pages(name)
             pid = self._get_pid(name)
             self._reset_images(name)
-            manifest = self._inspector.describe_process(pid, self._task_directory(name))
+            manifest = self._manifest_builder.describe_process(pid, self._task_directory(name))
             self._manifest_path(name).write_bytes(msgspec.json.encode(manifest))
         return Inspection(manifest.memory, bool(manifest.gpus), supports_post_copy(manifest.memory))
 
@@ -326,7 +326,7 @@ class HelperServer:
 
     def _check(self, name: str) -> str:
         manifest = self._read_manifest(name)
-        if reason := compatibility.find_incompatibility(manifest, self._inspector.describe_host(manifest)):
+        if reason := compatibility.find_incompatibility(manifest, self._manifest_builder.describe_host(manifest)):
             raise MigrationError(reason)
         nonce = secrets.token_hex(16)
         self._checked[name] = manifest, nonce

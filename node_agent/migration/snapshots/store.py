@@ -106,7 +106,7 @@ class SnapshotStore:
         store's random name, so a task's input cannot be crafted to collide. The snapshot's HMAC protects against
         attackers with access to the store.
         """
-        from cryptography.hazmat.primitives.ciphers.aead import AESGCM  # Not available in the root service.
+        from cryptography.hazmat.primitives.ciphers.aead import AESGCM  # Not available in the migration service.
 
         return partial(AESGCM(sha256(self.directory.name.encode()).digest()).encrypt, bytes(12), b"")
 

@@ -1,7 +1,7 @@
 """Record framing for migration traffic, over mutual TLS between agents or over a local socket to the helper.
 
-A record has a kind, a name, a number and data. Nothing is unpickled. The sockets block and are used from threads, which
-lets one core encrypt about 1 GB/s.
+A record has a kind, a name, a number (such as an offset or a file mode, depending on the kind) and data.
+Nothing is unpickled. The sockets block and are used from threads, which lets one core encrypt about 1 GB/s.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class RecordStream:
     @classmethod
     def connect(cls, address: str, context: MeshSSLContext) -> RecordStream:
         """Connect to the agent at ``host:port``."""
-        from computemesh.net.address import parse_address  # Keeps this module out of the root service.
+        from computemesh.net.address import parse_address  # Keeps this module out of the migration service.
 
         try:
             sock = socket.create_connection(parse_address(address), HANDSHAKE_TIMEOUT)

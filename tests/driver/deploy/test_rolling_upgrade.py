@@ -98,7 +98,12 @@ class FakeDriver:
         ([""], True, False, "desk is not responding and was not upgraded"),
         (["upgrade-ready"], False, False, "desk could not be drained and was not upgraded"),
         (["upgrade-ready", "upgrade-failed"], True, True, "0 of 1 node upgraded"),
-        (["upgrade-ready", "node-dead"], True, True, "desk: the agent did not reconnect after the upgrade"),
+        (
+            ["upgrade-ready", "node-dead"],
+            True,
+            True,
+            "desk: the agent did not reconnect after the upgrade. Check the node's log",
+        ),
     ],
 )
 async def test_outcome_reported_and_node_released(replies, drains, failed, message):

@@ -276,7 +276,7 @@ async def test_unannounced_process_is_rejected(nodes: Pair) -> None:
     source.manager.handle_message(
         StartMigration(transfer_id=task.name, name=task.name, destination=target.manager.address)
     )
-    assert f"has announced {task.name} from other-node" in (await source.expect_phase("failed")).text
+    assert f"announced {task.name} from other-node" in (await source.expect_phase("failed")).text
     assert_intact(await source.result(task))
 
 

@@ -47,7 +47,7 @@ async def test_unlisted_source_refused(nodes):
     manager.update_allowlist(AllowlistUpdate(valid={"another digest": "rack"}))
     with closing(await asyncio.to_thread(RecordStream.connect, manager.address, other.client_context(()))) as stream:
         stream.send_message(name="invalid")
-        with pytest.raises(MigrationError, match="not on the driver's list"):
+        with pytest.raises(MigrationError, match="not on the driver's allowlist"):
             await asyncio.to_thread(stream.receive_message)
 
 
