@@ -123,7 +123,7 @@ def test_why_arguments(notebook):
     assert notebook.value("%mesh why _mesh").key == cell.key
     assert notebook.value("%mesh why future").key == notebook.names["future"].key
     assert notebook.value("mesh.why(mesh.jobs()[0])").key in {future.key for future in notebook.names["futures"]}
-    assert "a list of 2: give one, such as x[0]" in notebook.cell("%mesh why futures").out
+    assert "a list of 2. Pass a single item, such as futures[0]" in notebook.cell("%mesh why futures").out
 
 
 def test_gather_and_cancel_job(notebook):

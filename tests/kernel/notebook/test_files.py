@@ -98,7 +98,7 @@ def test_find_imports_with_magics():
 
 def test_invalid_files_rejected(mesh, project):
     source = write_notebook(project / "in.ipynb", "1")
-    with pytest.raises(SerializationError, match="'none.csv': there is no such file"):
+    with pytest.raises(SerializationError, match="'none.csv': no such file"):
         run(source, project / "out.ipynb", files=["none.csv"])
     with (
         dask.config.set({"computemesh.notebook.files": 5}),

@@ -16,14 +16,16 @@ from computemesh.security.certificates import Role
 from computemesh.security.credentials import Identity
 
 
-async def test_suspend_during_start_kills_worker(tmp_path):
+async def test_suspend_during_start_kills_worker(tmp_path, request):
     with dask.config.set({"computemesh.agent.sandbox": "off"}):
         sandbox = select_sandbox(tmp_path, 1 << 30)
     events, cgroup = [], f"computemesh-test-{os.getpid()}"
     allocation = Allocation(CpuShare(1, 1.0, threads=1), 1 << 30)
     resources = ResourceManager("n1", cgroup, sandbox, allocation, True, ProcessAccounting(), events.append)
     identity = Identity(tmp_path, Role.NODE, "n1", "localhost")
-    supervisor = WorkerSupervisor(identity, resources, OutputLog(tmp_path / "worker.log"), events.append, Random())
+    log = OutputLog(tmp_path / "worker.log")
+    request.addfinalizer(log.close)
+    supervisor = WorkerSupervisor(identity, resources, log, events.append, Random())
 
     async def owner_returns():
         supervisor.suspend()
