@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterable, Sequence
@@ -45,7 +46,9 @@ class ActivityMonitor:
     def _poll(self) -> str:
         for source in self._sources:
             # A bus or display can disappear at any time.
-            with log_and_suppress(OSError, ValueError, KeyError, AttributeError, ImportError):
+            with log_and_suppress(
+                OSError, ValueError, KeyError, AttributeError, ImportError, subprocess.TimeoutExpired
+            ):
                 if activity := source():
                     return activity
         return ""

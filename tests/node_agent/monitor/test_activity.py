@@ -62,11 +62,12 @@ def test_parse_pmset_assertions():
     assert parse_assertions("") == ""
 
 
-def test_monitor_caches_and_ignores_errors():
+@pytest.mark.parametrize("error", [OSError("disconnected"), subprocess.TimeoutExpired("pmset", 5)])
+def test_monitor_caches_and_ignores_errors(error):
     now, calls = [0.0], []
 
     def broken() -> str:
-        raise OSError("disconnected")
+        raise error
 
     def video() -> str:
         calls.append(now[0])
