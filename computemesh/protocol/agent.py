@@ -206,7 +206,7 @@ class PrepareMigration(Message, frozen=True, kw_only=True, tag="prepare-migratio
 
 
 class StartMigration(Message, frozen=True, kw_only=True, tag="start-migration"):
-    """Migrate a process to the agent at `destination` (``host:port``)."""
+    """Migrate a process. `destination` is the ``host:port`` of the target's agent."""
 
     transfer_id: str
     name: str
@@ -225,7 +225,7 @@ class MigrationResolved(Message, frozen=True, kw_only=True, tag="migration-resol
 
 
 class TakeSnapshot(Message, frozen=True, kw_only=True, tag="take-snapshot"):
-    """Take a snapshot named `transfer_id`, and replicate it to `destination` unless that is empty."""
+    """Take a snapshot named `transfer_id`, and replicate it if `destination` holds a target's address."""
 
     transfer_id: str
     name: str

@@ -67,9 +67,9 @@ class MigrationRelay:
 
     def _start_migration(self, request: MigrationRequest) -> None:
         transfer_id, target = request.transfer_id, request.target
-        destination = self._get_migration_address(target)
+        address = self._get_migration_address(target)
         # Notify the target first, because it rejects unannounced transfers.
-        if not destination or not self._send_to_agent(
+        if not address or not self._send_to_agent(
             target, PrepareMigration(transfer_id=transfer_id, name=request.name, source=request.source)
         ):
             self._send_to_scheduler(
@@ -77,30 +77,30 @@ class MigrationRelay:
                     transfer_id=transfer_id, node=target, phase="failed", text=f"{target} is not accepting migrations"
                 )
             )
-        elif not self._send_to_agent(request.source, self._build_start_message(request, destination)):
+        elif not self._send_to_agent(request.source, self._build_start_message(request, address)):
             self._report_disconnected(transfer_id, request.source)
 
-    def _build_start_message(self, request: MigrationRequest, destination: str) -> StartMigration:
+    def _build_start_message(self, request: MigrationRequest, address: str) -> StartMigration:
         return StartMigration(
             transfer_id=request.transfer_id,
             name=request.name,
-            destination=destination,
+            destination=address,
             post_copy=request.post_copy,
             snapshots=request.snapshots,
         )
 
     def _start_snapshot(self, request: SnapshotRequest) -> None:
         transfer_id, name, target = request.transfer_id, request.name, request.target
-        destination = self._get_migration_address(target) if target else ""
-        if destination and not self._send_to_agent(
+        address = self._get_migration_address(target) if target else ""
+        if address and not self._send_to_agent(
             target, PrepareMigration(transfer_id=transfer_id, name=name, source=request.source, snapshot_only=True)
         ):
-            destination = ""
-        if target and not destination:
+            address = ""
+        if target and not address:
             # The snapshot is still taken, without a replica.
             self._report_disconnected(transfer_id, target)
         if not self._send_to_agent(
-            request.source, TakeSnapshot(transfer_id=transfer_id, name=name, destination=destination)
+            request.source, TakeSnapshot(transfer_id=transfer_id, name=name, destination=address)
         ):
             self._report_disconnected(transfer_id, request.source)
 

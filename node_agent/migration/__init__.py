@@ -3,7 +3,8 @@
 Each migratable task runs in its own `container`. A root service, the `helper`, starts, dumps and restores it. The
 agent's `manager` follows the scheduler's commands and relays the signed dumps to other agents.
 
-An *image* is a file that CRIU writes. A *snapshot* is a stored copy of a process's images and task directory.
+A process migrates from the *source* node to the *target* node. An *image* is a file that CRIU writes. A *dump* is a
+process's images and task directory, and a *snapshot* is a stored dump.
 """
 
 from computemesh.exceptions import ComputeMeshError

@@ -40,7 +40,7 @@ ANONYMOUS_MAPPINGS = ("[", "anon_inode:", "/memfd:", "/dev/zero", "/SYSV", "/dev
 TCP_CONNECTED_STATES = frozenset({"01", "02", "03"})  # ESTABLISHED, SYN_SENT, SYN_RECV
 INSPECT_ATTEMPTS, INSPECT_INTERVAL = 4, 0.02
 """The check of open files is retried, because libraries briefly open files in /proc."""
-HEADER_SIZE = 20
+HEADER_SIZE = 20  # Enough bytes to recognize a SQLite database and its journal mode.
 SQLITE_MAGIC, SQLITE_ROLLBACK_MODE = b"SQLite format 3\0", b"\1\1"
 """Bytes 0-15 and 18-19 of a database without a write-ahead log (https://sqlite.org/fileformat2.html)."""
 SOURCE_PACKAGES = ("computemesh", "computemesh.node_agent", "computemesh.kernel")
@@ -159,7 +159,7 @@ def find_blocker(files: Iterable[OpenFile], cuda_support: CudaSupport) -> str:
         if file.protocol == "udp" and not file.remote.endswith(":0"):
             return f"the task has a UDP socket connected to {file.remote}"
         if file.link.endswith(" (deleted)") and file.size > MAX_DELETED_FILE_SIZE:
-            return f"the task uses a deleted file of {file.size >> 20} MB"
+            return f"the task uses a deleted file of {file.size >> 20} MiB"
         if file.header.startswith(SQLITE_MAGIC) and file.header.endswith(SQLITE_ROLLBACK_MODE):
             # In rollback mode, SQLite stops writing when the database's inode changes.
             database = file.link.removeprefix(f"{TASK_MOUNT}/")
@@ -182,9 +182,9 @@ def find_incompatibility(required: Manifest, available: Manifest) -> str:
         return "the target uses a different seccomp filter"
     if required.criu > available.criu:
         return _format_outdated("CRIU", required.criu, available.criu)
-    for target, writable in required.mounts.items():
-        if available.mounts.get(target) != writable:
-            return f"the target does not mount {target} {'writable' if writable else 'read-only'} for tasks"
+    for path, writable in required.mounts.items():
+        if available.mounts.get(path) != writable:
+            return f"the target does not mount {path} {'writable' if writable else 'read-only'} for tasks"
     if required.gpus and required.gpus != available.gpus:
         return f"the task uses {required.gpus}, but the target supports migration with {available.gpus or 'no GPU'}"
     if reason := find_package_mismatch(required.packages, available.packages):
@@ -192,11 +192,11 @@ def find_incompatibility(required: Manifest, available: Manifest) -> str:
     for path, digest in required.files.items():
         if available.files.get(path) != digest:
             return f"{path} is {'different' if available.files.get(path) else 'missing'} on the target"
-    needed = 2 * required.memory + MEMORY_HEADROOM
+    needed = 2 * required.memory + MEMORY_HEADROOM  # The images stay in memory while the process is restored.
     if available.memory < needed:
-        return f"the restore needs {needed >> 20} MB of memory, but the target has {available.memory >> 20} MB free"
+        return f"the restore needs {needed >> 20} MiB of memory, but the target has {available.memory >> 20} MiB free"
     if available.disk < required.disk:
-        return f"the task's files take {required.disk >> 20} MB, but the target has {available.disk >> 20} MB free"
+        return f"the task's files take {required.disk >> 20} MiB, but the target has {available.disk >> 20} MiB free"
     return ""
 
 
@@ -227,8 +227,8 @@ def parse_sockets(table: str, protocol: str) -> dict[str, OpenFile]:
     """Parse a table such as ``/proc/PID/net/tcp`` into sockets by inode number."""
     sockets = {}
     for line in table.splitlines()[1:]:
-        fields = line.split()
-        sockets[fields[9]] = OpenFile("", protocol, fields[3], _parse_address(fields[2]))
+        _, _, remote, state, _, _, _, _, _, inode, *_ = line.split()
+        sockets[inode] = OpenFile("", protocol, state, _parse_address(remote))
     return sockets
 
 
@@ -277,8 +277,8 @@ class ManifestBuilder:
         uses_gpu = any(file.link.startswith(GPU_DEVICES) for file in files)
         if uses_gpu:
             memory += cuda.get_memory_usage(pids)
-        if _get_available_memory() < memory // 2 + MEMORY_HEADROOM:
-            raise MigrationError(f"the node has too little free memory to dump {memory >> 20} MB")
+        if _get_available_memory() < memory // 2 + MEMORY_HEADROOM:  # Half, because images are freed as they are sent.
+            raise MigrationError(f"the node has too little free memory to dump {memory >> 20} MiB")
         with namespaces.filesystem_user(self.container.uid):
             disk = directory_size(str(directory))
         manifest = self._build(paths, memory, disk)
@@ -287,6 +287,7 @@ class ManifestBuilder:
     def describe_host(self, required: Manifest) -> Manifest:
         """Return this host's manifest, with hashes of the files in `required`."""
         disk = os.statvfs(self.container.tasks_directory)
+        # A restore needs twice the process's memory, and only the half for the images must fit in the tmpfs.
         memory = min(_get_available_memory(), self.container.max_image_size + required.memory)
         used = sum(scratch.usage(Path(self.container.tasks_directory).parent).values())
         free_disk = min(disk.f_bavail * disk.f_frsize, self.container.disk_limit - used)
@@ -389,7 +390,5 @@ def _list_mapped_files(pid: int) -> set[str]:
 
 
 def _get_available_memory() -> int:
-    for line in Path("/proc/meminfo").read_text("ascii").splitlines():
-        if line.startswith("MemAvailable:"):
-            return int(line.split()[1]) * 1024
-    return 0
+    match = re.search(r"MemAvailable: *(\d+) kB", Path("/proc/meminfo").read_text("ascii"))
+    return int(match[1]) * 1024 if match else 0

@@ -90,9 +90,10 @@ class MigrationIntegration(ExternalProcesses):
         with log_and_suppress(TimeoutError):
             async with asyncio.timeout(SELF_TEST_TIMEOUT):
                 supported = await self.manager.is_supported()
+        # Only root can add migratable tasks to the cgroup that enforces the CPU quota.
         escapes_quota = self.manager.unprivileged and resources.allocation.cpu.throttled
         if supported and (escapes_quota or resources.cpu_duty_cycling or resources.bandwidth.duty_cycling):
-            # A duty cycle's SIGCONT could resume a process that already runs on another node.
+            # Duty cycling alternates SIGSTOP and SIGCONT, which could resume a process that now runs on another node.
             logger.info("Migration is disabled because the CPU or bandwidth limit needs duty cycling")
             return False
         return supported

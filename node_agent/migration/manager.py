@@ -49,9 +49,8 @@ from computemesh.utils.errors import log_and_suppress
 logger = logging.getLogger(__name__)
 
 ANNOUNCEMENT_TIMEOUT = 5.0
-"""Seconds that an incoming transfer waits for the driver's `PrepareMigration`."""
+"""Seconds that an incoming transfer waits for its announcement, which is the driver's `PrepareMigration`."""
 ANNOUNCEMENT_TTL = 300.0
-"""Seconds until an unused announcement expires."""
 MAX_UNSENT_STATUSES = 100
 SMALL_PROCESS_SIZE = 128 << 20
 """Bytes. Post-copy of a smaller process is fast enough even for a source that is about to leave."""
@@ -71,10 +70,8 @@ class MigrationManager:
         self._announcements: dict[str, Future[PrepareMigration]] = {}
         self._transfers: dict[str, RecordStream] = {}
         """Open connections by transfer ID."""
-        self._incoming: set[str] = set()
-        """Names of the processes being received."""
+        self._incoming_names: set[str] = set()
         self._unsent: list[MigrationStatus] = []
-        """Statuses queued while the driver is disconnected."""
         self._connection_count = 0
         self.task_uid = 0
         self._allowlist = Allowlist()
@@ -142,8 +139,7 @@ class MigrationManager:
         """Handle a command from the driver or the worker."""
         match message:
             case PrepareMigration(transfer_id=transfer_id):
-                announcement = self._get_announcement(transfer_id)
-                if not announcement.done():
+                if not (announcement := self._get_announcement(transfer_id)).done():
                     announcement.set_result(message)
             case TakeSnapshot() | PruneSnapshots():
                 self._snapshots.handle_message(message)
@@ -233,14 +229,14 @@ class MigrationManager:
             async with process.image_lock:  # CRIU may still be serving pages.
                 self.registry.finish_migration(process)
         else:
-            process.migrated = not process.arrived
+            process.migrated = not process.arrived  # Discarding the source's copy means that the migration succeeded.
             await self.registry.remove(process.name)
 
     # Outgoing migrations
 
-    def _connect(self, destination: str) -> RecordStream:
+    def _connect(self, address: str) -> RecordStream:
         """Connect to another agent and check its certificate. Runs in a thread."""
-        stream = RecordStream.connect(destination, self._identity.client_context((Role.NODE,)))
+        stream = RecordStream.connect(address, self._identity.client_context((Role.NODE,)))
         try:
             self._verify(stream)
         except MigrationError:
@@ -263,6 +259,7 @@ class MigrationManager:
         except Exception as error:  # No error may leave the task suspended.
             level = logging.INFO if isinstance(error, MigrationError) else logging.ERROR
             logger.log(level, "Cannot migrate process %s: %s", request.name, error)
+            # If the task was not suspended yet, tell the scheduler whether another target is worth trying.
             faults: dict[type[Exception], str] = {NotMigratableError: "task", TransferRejectedError: "target"}
             fault = "" if process.held else faults.get(type(error), "")
             self.registry.finish_migration(process)
@@ -360,11 +357,11 @@ class MigrationManager:
         if (await self._authorize(offer, stream.peer.name)).snapshot_only:
             await self._snapshots.receive_replica(stream, offer)
             return
-        self._incoming.add(offer.name)
+        self._incoming_names.add(offer.name)
         try:
             await self._receive(stream, offer)
         finally:
-            self._incoming.discard(offer.name)
+            self._incoming_names.discard(offer.name)
 
     async def _receive(self, stream: RecordStream, offer: TransferOffer) -> None:
         """Receive and restore a process, and report it to the driver after the source's handoff."""
@@ -374,7 +371,7 @@ class MigrationManager:
         if container is None or registry.suspended:
             raise MigrationError("the node is in use by its owner or is not shared")
         if manifest.memory > (free := await registry.run_in_thread(self._agent.get_free_memory)):
-            raise MigrationError(f"the task needs {manifest.memory >> 20} MB of memory, but {free >> 20} MB are free")
+            raise MigrationError(f"the task needs {manifest.memory >> 20} MiB of memory, but {free >> 20} MiB are free")
         self._transfers[offer.transfer_id] = stream
         statistics: dict[str, Any] = {}
         post_copy = offer.post_copy
@@ -393,7 +390,7 @@ class MigrationManager:
             process = registry.processes[offer.name] = ManagedProcess(
                 offer.name, restored.pid, offer.transfer_id, held=True, arrived=True, awaiting_pages=post_copy
             )
-            await process.image_lock.acquire()
+            await process.image_lock.acquire()  # Until `helper.release` below has deleted the images.
             for pid in (process.pid, restored.fault_handler_pid):
                 self._agent.apply_limits(pid)
             check_alive(process)
@@ -450,7 +447,7 @@ class MigrationManager:
             return announcement
         # An earlier copy, or a failed transfer of the same process, may not be cleaned up yet.
         registry, deadline = self.registry, time.monotonic() + ANNOUNCEMENT_TIMEOUT
-        while offer.name in (*registry.processes, *registry.removing, *self._incoming):
+        while offer.name in (*registry.processes, *registry.removing, *self._incoming_names):
             previous = registry.processes.get(offer.name)
             if time.monotonic() > deadline or (previous is not None and not previous.migrated):
                 raise MigrationError(f"process {offer.name} is already on this node")
@@ -464,6 +461,7 @@ class MigrationManager:
             raise MigrationError("there is no connection to the driver")
 
     def _adopt(self, name: str) -> None:
+        """Resume a restored process now that the worker is ready to run its task."""
         process = self.registry.processes.get(name)
         if process is None or not process.held:
             exited = ProcessExited(name=name, code=1, text="the migrated process is not on this node")

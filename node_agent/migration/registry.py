@@ -109,7 +109,7 @@ class ProcessRegistry:
         self.removing: Counter[str] = Counter()
         """Pending removals by process name."""
         self.suspended = False
-        self._warm: ManagedProcess | None = None
+        self._warm: ManagedProcess | None = None  # An idle process, started in advance for the next task.
         self._refilling = False
         self._helper: HelperClient | None = None
         self._threads = ThreadPoolExecutor(MAX_THREADS, thread_name_prefix="migration")

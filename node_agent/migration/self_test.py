@@ -28,7 +28,7 @@ from computemesh.sandbox.selection import boot_id
 from computemesh.security.credentials import write_private
 from computemesh.utils.errors import log_and_suppress
 
-PROCESS_NAME = "m-00000000"
+PROCESS_NAME = "m-00000000"  # The helper accepts only names of this form.
 HEARTBEAT_SCRIPT = """
 import socket, time
 with socket.socket() as server:
@@ -130,7 +130,7 @@ def _time_dump_and_restore(helper: HelperClient, container: ContainerConfig) -> 
     if get_process_state(pid) == "X":  # dead, or not visible in /proc
         raise MigrationError("the agent cannot see task processes, because /proc is mounted with hidepid")
     _wait_for_heartbeat(heartbeat)
-    os.close(helper.inspect(PROCESS_NAME)[1])
+    os.close(helper.inspect(PROCESS_NAME)[1])  # A dump requires an inspection, but the manifest is not needed.
     dump_start = time.monotonic()
     helper.dump(PROCESS_NAME)
     dump_end = time.monotonic()

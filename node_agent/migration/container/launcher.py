@@ -77,11 +77,8 @@ def _exec_in_container(container: ContainerConfig, name: str, error_pipe: int) -
 
 def _open_standard_streams() -> None:
     """Reopen the standard streams, because CRIU cannot dump files that were opened outside the container."""
-    for target_fd, (path, flags) in enumerate((
-        ("/dev/null", os.O_RDONLY),
-        (f"{TASK_MOUNT}/{LOG_FILE}", os.O_WRONLY | os.O_APPEND),
-        (f"{TASK_MOUNT}/{LOG_FILE}", os.O_WRONLY | os.O_APPEND),
-    )):  # fmt: skip
+    log = (f"{TASK_MOUNT}/{LOG_FILE}", os.O_WRONLY | os.O_APPEND)
+    for target_fd, (path, flags) in enumerate((("/dev/null", os.O_RDONLY), log, log)):
         fd = os.open(path, flags)
         if fd == target_fd:
             os.set_inheritable(fd, True)

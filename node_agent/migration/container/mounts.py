@@ -34,7 +34,7 @@ VENV_MOUNT = "/environment"
 """The virtual environment, whose host path differs between nodes."""
 USR_SYMLINKS = ("/lib", "/lib32", "/lib64", "/libx32", "/bin", "/sbin")
 DEVICES = (("null", 3), ("zero", 5), ("full", 7), ("random", 8), ("urandom", 9))
-"""Names and minor numbers of the kernel's memory devices."""
+"""Names and minor numbers of the kernel's memory devices, whose major number is 1."""
 DEVICE_SYMLINKS = (
     ("fd", "/proc/self/fd"),
     *((name, f"/proc/self/fd/{n}") for n, name in enumerate(("stdin", "stdout", "stderr"))),
@@ -102,7 +102,7 @@ class ContainerConfig:
     max_processes: int
     disk_limit: int
     seccomp: bool = True
-    dedicated: bool = False
+    dedicated: bool = False  # Whether the machine has no interactive owner to yield to.
     lower_priority: bool = True
 
 
@@ -127,7 +127,7 @@ def configure_container(
         environment=_build_environment(sandbox, agent_environment),
         command=(to_container_path(command[0]), *command[1:]),
         shm_size=max(64 << 20, limits.memory // 2),
-        max_image_size=limits.memory + (256 << 20),
+        max_image_size=limits.memory + (256 << 20),  # With a margin for the images that do not hold memory pages.
         max_open_files=limits.open_files,
         max_processes=limits.processes,
         disk_limit=limits.disk,
@@ -216,23 +216,21 @@ def build_root(container: ContainerConfig) -> None:
     for name in ("proc", "dev", "etc", "var/tmp", TASK_MOUNT[1:]):
         (root / name).mkdir(parents=True)
     for bind in container.binds:
-        _create_mount_point(Path(f"{root}{bind.target}"), Path(bind.source).is_dir())
-    for name, target in (("/tmp", f"{TASK_MOUNT}/tmp"[1:]), ("/run", f"{TASK_MOUNT}/tmp"[1:]), *container.symlinks):  # noqa: S108
+        mount_point = Path(f"{root}{bind.target}")
+        mount_point.parent.mkdir(parents=True, exist_ok=True)
+        if Path(bind.source).is_dir():
+            mount_point.mkdir(exist_ok=True)
+        else:
+            mount_point.touch()
+    task_tmp = f"{TASK_MOUNT}/{TMP_DIR}".removeprefix("/")
+    for name, target in (("/tmp", task_tmp), ("/run", task_tmp), *container.symlinks):  # noqa: S108
         link = Path(f"{root}{name}")
         if not link.exists():  # A bind mount may need a real directory here.
             link.symlink_to(target)
     _copy_etc(root)
     _create_devices(runtime_directory / "dev")
     (runtime_directory / "images").mkdir(mode=0o700)
-    mount(str(root), str(root), flags=MS_BIND)
-
-
-def _create_mount_point(mount_point: Path, is_directory: bool) -> None:
-    if is_directory:
-        mount_point.mkdir(parents=True, exist_ok=True)
-    else:
-        mount_point.parent.mkdir(parents=True, exist_ok=True)
-        mount_point.touch()
+    mount(str(root), str(root), flags=MS_BIND)  # pivot_root(2) requires a mount point.
 
 
 def _copy_etc(root: Path) -> None:
@@ -289,7 +287,8 @@ def enter(container: ContainerConfig, directory: str) -> None:
     for bind in (*container.binds, *private_binds):
         mount_point = f"{root}{bind.target}"
         mount(bind.source, mount_point, flags=MS_BIND)
-        mount("", mount_point, flags=_get_mount_flags(bind) | MS_BIND | MS_REMOUNT)
+        flags = MS_NOSUID | (0 if bind.target == "/dev" else MS_NODEV) | (0 if bind.writable else MS_RDONLY)
+        mount("", mount_point, flags=flags | MS_BIND | MS_REMOUNT)  # A bind mount takes flags only in a remount.
     flags = MS_NOSUID | MS_NODEV
     mount("proc", f"{root}/proc", "proc", flags | namespaces.MS_NOEXEC)
     # A writable /proc would let user ID 0 change kernel settings without any capability.
@@ -297,11 +296,6 @@ def enter(container: ContainerConfig, directory: str) -> None:
     mount("tmpfs", f"{root}/dev/shm", "tmpfs", flags, f"mode=1777,size={container.shm_size}")  # noqa: S108
     mount("", root, flags=flags | MS_RDONLY | MS_BIND | MS_REMOUNT)
     namespaces.pivot_root(root)
-
-
-def _get_mount_flags(bind: Bind) -> int:
-    devices = 0 if bind.target == "/dev" else MS_NODEV
-    return MS_NOSUID | devices | (0 if bind.writable else MS_RDONLY)
 
 
 def list_external_mounts(container: ContainerConfig, directory: str) -> dict[str, str]:

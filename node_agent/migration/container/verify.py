@@ -78,19 +78,18 @@ def parse_mountinfo(table: str) -> list[MountEntry]:
     mounts = []
     for line in table.splitlines():
         mount_fields, _, rest = line.partition(" - ")
-        fields = mount_fields.split()
-        mounts.append(MountEntry(fields[4], "rw" in fields[5].split(","), rest.split()[0]))
+        _, _, _, _, target, options, *_ = mount_fields.split()
+        mounts.append(MountEntry(target, "rw" in options.split(","), rest.split()[0]))
     return mounts
 
 
 def find_mount_violation(mounts: Iterable[MountEntry], expected: Mapping[str, bool]) -> str:
     """Check `mounts` against `expected`, which maps each allowed path to whether it may be writable."""
     for mount in mounts:
-        private = PRIVATE_MOUNTS.get(mount.target)
-        allowed = private[1] if private is not None else expected.get(mount.target)
-        if allowed is None or (private is not None and mount.filesystem != private[0]):
+        filesystem, may_write = PRIVATE_MOUNTS.get(mount.target, (mount.filesystem, expected.get(mount.target)))
+        if may_write is None or mount.filesystem != filesystem:
             return f"an unexpected mount of {mount.filesystem} at {mount.target}"
-        if mount.writable and not allowed:
+        if mount.writable and not may_write:
             return f"a writable {mount.target}"
     return ""
 

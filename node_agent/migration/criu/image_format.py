@@ -65,18 +65,19 @@ def read_memory_image(images: Path, pid: int) -> MemoryImage:
         header, *entries = map(_parse_integers, _read_messages(images / f"pagemap-{pid}.img"))
         pagemap, written = [], 0
         for entry in entries:
+            # The fields are vaddr (1), flags (4) and the page count (5, or 2 in older versions of CRIU).
             start, length, flags = entry[1], (entry.get(5) or entry[2]) * PAGE_SIZE, entry.get(4, 0)
             present = bool(flags & PE_PRESENT)
             span = AddressRange(start, start + length, start)
             pagemap.append(PagemapEntry(span, bool(flags & PE_LAZY), written if present else -1))
             written += present * length
-        return MemoryImage(images / f"pages-{header[1]}.img", areas, pagemap)
+        return MemoryImage(images / f"pages-{header[1]}.img", areas, pagemap)  # pagemap_head.pages_id
     except (OSError, ValueError, LookupError, struct.error) as error:
         raise MigrationError(f"cannot read the CRIU memory images of process {pid}: {error!r}") from None
 
 
 def _read_messages(image: Path) -> Iterator[bytes]:
-    data, offset = image.read_bytes(), 8
+    data, offset = image.read_bytes(), 8  # Skip the magic numbers.
     while offset < len(data):
         (length,) = struct.unpack_from("<I", data, offset)
         yield data[offset + 4 : offset + 4 + length]
@@ -92,18 +93,19 @@ def _parse_fields(message: bytes) -> Iterator[tuple[int, int, bytes]]:
     offset = 0
     while offset < len(message):
         tag, offset = _parse_varint(message, offset)
-        if tag & 7 == 0:
+        field, wire_type = tag >> 3, tag & 7
+        if wire_type == 0:  # varint
             value, offset = _parse_varint(message, offset)
-            yield tag >> 3, value, b""
+            yield field, value, b""
         else:
-            width = _FIXED_WIDTHS.get(tag & 7)
+            width = _FIXED_WIDTHS.get(wire_type)
             length, offset = (width, offset) if width else _parse_varint(message, offset)
-            yield tag >> 3, 0, message[offset : offset + length]
+            yield field, 0, message[offset : offset + length]
             offset += length
 
 
 def _parse_varint(message: bytes, offset: int) -> tuple[int, int]:
-    """Return the value and the offset after it."""
+    """Return the value and the offset after it. Each byte holds seven bits, and its top bit means that more follow."""
     value = shift = 0
     while True:
         byte = message[offset]

@@ -27,7 +27,7 @@ def get_install_directory() -> Path:
     """Return the system-wide directory for root, and a cache directory for other users."""
     if os.geteuid() == 0:
         return Path("/var/cache/computemesh/criu")
-    import platformdirs
+    import platformdirs  # Not available in the migration service.
 
     return platformdirs.user_cache_path("computemesh", appauthor=False) / "criu"
 
@@ -60,8 +60,7 @@ def install(directory: Path | None = None, echo: Callable[[str], None] = lambda 
 
 def _find_mirror() -> str:
     uris = _run("apt-get", "indextargets", "--format", "$(REPO_URI)", "Created-By: Packages").split()
-    mirrors = [uri for uri in uris if uri.rstrip("/").endswith("/debian")]
-    return mirrors[0] if mirrors else "http://deb.debian.org/debian/"
+    return next((uri for uri in uris if uri.rstrip("/").endswith("/debian")), "http://deb.debian.org/debian/")
 
 
 def _download_packages(state: Path, mirror: str) -> list[Path]:
@@ -114,15 +113,9 @@ def _write_wrapper(staging: Path, target: Path) -> None:
 
 
 def _run(*command: str) -> str:
+    env = {**os.environ, "LC_ALL": "C", "DEBIAN_FRONTEND": "noninteractive"}
     try:
-        result = subprocess.run(
-            command,
-            capture_output=True,
-            text=True,
-            timeout=COMMAND_TIMEOUT,
-            check=False,
-            env={**os.environ, "LC_ALL": "C", "DEBIAN_FRONTEND": "noninteractive"},
-        )
+        result = subprocess.run(command, capture_output=True, text=True, timeout=COMMAND_TIMEOUT, check=False, env=env)
     except (OSError, subprocess.TimeoutExpired) as error:
         raise MigrationError(f"cannot download CRIU: {error}") from None
     if result.returncode:

@@ -17,6 +17,7 @@ from computemesh.node_agent.platforms.processes import kill_child
 COMMON_OPTIONS = (
     "-v1", "--manage-cgroups=ignore", "--tcp-close", "--file-locks", "--link-remap", "--ghost-limit", "1G",
 )  # fmt: skip
+"""Log only errors, ignore cgroups, drop TCP connections, and include file locks and deleted files that are open."""
 CRIU_TIMEOUT = 300.0
 POLL_INTERVAL = 1.0
 CAP_SYS_RESOURCE_MASK = 1 << 24
@@ -33,12 +34,11 @@ def find_executable() -> str:
 
 def get_version(criu: str) -> str:
     """Return a version such as ``4.2.1``."""
-    output = _run([criu, "--version"], None)
-    return output.partition("Version:")[2].split()[0]
+    return _run([criu, "--version"], None).partition("Version:")[2].split()[0]
 
 
 def build_dump_command(criu: str, pid: int, images: Path, externals: Mapping[str, str]) -> list[str]:
-    """Return the command that dumps a process tree into `images` and leaves it suspended."""
+    """Return the command that dumps a process tree, except the mounts in `externals`, and leaves it suspended."""
     options = [argument for target in externals for argument in ("--external", f"mnt[{target}]:{target}")]
     return [criu, "dump", "--tree", str(pid), "--leave-stopped", *_build_options(images, "dump"), *options]
 

@@ -36,7 +36,7 @@ LOCK_TIMEOUT = 10.0
 RESERVED_PATHS = (*SYSTEM, "/etc", "/proc", "/dev", "/run", "/tmp", "/var/tmp", str(TASKS_DIRECTORY), mounts.TASK_MOUNT)  # noqa: S108
 """Paths in a container that an unprivileged agent may not mount over."""
 _AGENT_DIRECTORY_NAME = re.compile(r"[0-9a-f]{8}")
-_SO_PEERGROUPS = 59
+_SO_PEERGROUPS = 59  # From <asm-generic/socket.h>.
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,7 +92,7 @@ def is_allowed_target(target: str) -> bool:
 
 def has_submounts(directory: str, mountinfo: str) -> bool:
     """Return whether the text of ``/proc/PID/mountinfo`` lists a mount below `directory`."""
-    for character in "\\ \t\n":
+    for character in "\\ \t\n":  # mountinfo escapes these in octal.
         directory = directory.replace(character, f"\\{ord(character):03o}")
     prefix = f"{directory.rstrip('/')}/"
     return any(mount.target.startswith(prefix) and mount.target != "/" for mount in parse_mountinfo(mountinfo))
@@ -121,7 +121,10 @@ def restrict_container(requested: ContainerConfig, caller: Caller, task_uid: int
         # A nested mount point lies in the caller's directory, where a symlink could redirect root's mount to any path.
         for outer, inner in permutations((Path(bind.target) for bind in user_binds), 2):
             if inner.is_relative_to(outer):
-                raise MigrationError(f"directories that are shared with tasks must not nest: {inner} is inside {outer}")
+                raise MigrationError(
+                    f"directories that are shared with tasks must not nest: {inner} is inside {outer}. "
+                    "Change computemesh.agent.task-limits"
+                )
         memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
         yield replace(
             requested,

@@ -43,7 +43,7 @@ from computemesh.node_agent.platforms.linux import systemd
 from computemesh.security.credentials import write_private
 
 UNIT_NAME = "computemesh-migration.service"
-TASK_UIDS = range(DEFAULT_TASK_UID, 65534)
+TASK_UIDS = range(DEFAULT_TASK_UID, 65534)  # 65534 is "nobody".
 """User IDs for migratable tasks. Distributions do not assign them to accounts."""
 CAPABILITIES = (
     "CHOWN", "DAC_OVERRIDE", "FOWNER", "KILL", "MKNOD", "NET_ADMIN", "SETGID", "SETPCAP", "SETUID", "SYS_ADMIN",
@@ -51,6 +51,7 @@ CAPABILITIES = (
 )  # fmt: skip
 """Capabilities for CRIU and the containers. Only SYS_RESOURCE and SYS_NICE (for restoring huge pages) are optional."""
 
+# The installed __main__.py. It runs the daemon, or the module that its first argument names.
 _MAIN_SCRIPT = """\
 import sys
 from importlib import import_module
@@ -118,7 +119,7 @@ def install_service(
             "Tasks migrate only between nodes with the same key. On the other nodes, run:\n"
             f"  sudo mesh doctor --enable-migration --key {settings.key}"
         )
-    if execute(("systemctl", "show-environment"))[0]:
+    if execute(("systemctl", "show-environment"))[0] != 0:
         echo(
             "systemd is not running. Start the service as root before the agent. It stays in the foreground:\n"
             f"  {python} -I {INSTALL_DIRECTORY}"

@@ -64,7 +64,7 @@ MAX_TASKS = 1024
 MAX_MANIFEST_SIZE = 16 * 2**20
 MAX_NICE = 19
 
-_AGENT = Peer(Role.NODE, "the local agent", 0)
+_AGENT = Peer(Role.NODE, "the local agent", serial=0)  # Only the name is used, in error messages.
 _SIGNAL_OPERATIONS: dict[Operation, Callable[[int], object]] = {
     Operation.SUSPEND: lambda pid: processes.suspend_trees([pid]),
     Operation.RESUME: processes.resume_tree,
@@ -168,6 +168,7 @@ class HelperServer:
         with self._channel.reporting_errors(incoming):
             mounts.validate_name(name)
             result = handlers[request.operation]()
+            # These two responses carry a descriptor of the manifest.
             if mode := {Operation.INSPECT: "rb", Operation.PREPARE: "wb"}.get(request.operation):
                 with self._manifest_path(name).open(mode) as manifest:
                     self._channel.respond(incoming, result, manifest.fileno())
@@ -234,9 +235,9 @@ class HelperServer:
 
     def _rename(self, name: str, new_name: str) -> None:
         mounts.validate_name(new_name)
-        first, second = sorted((name, new_name))
+        first, second = sorted((name, new_name))  # A fixed lock order prevents deadlocks.
         with self._directory_locks[first], self._directory_locks[second], self._pids_changed:
-            self._get_pid(name)
+            self._get_pid(name)  # Raises if the process has exited.
             self._task_directory(name).rename(self._task_directory(new_name))
             self._pids[new_name] = self._pids.pop(name)
 
@@ -306,11 +307,11 @@ class HelperServer:
         with _open_stream(fd) as stream, self._lock_images(name) as images:
             signed = SnapshotStream(stream, derive_snapshot_key(self._key, store.validate_id(snapshot_id), name))
             archive.reserve_memory(images, self._read_manifest(name).memory)
-            stream.send_message()
-            stream.receive_message()
+            stream.send_message()  # The memory is reserved.
+            stream.receive_message()  # The process may be suspended.
             self._run_dump(name)
             archive.send_files(signed, self._task_directory(name))
-            stream.send_message()
+            stream.send_message()  # The process may be resumed.
             if self._lower_priority:
                 # The task runs again, so the rest is not urgent. On Linux this affects only the calling thread.
                 os.setpriority(os.PRIO_PROCESS, 0, MAX_NICE)
@@ -398,14 +399,14 @@ class HelperServer:
             return RestoredProcess(pid, handler.pid)
 
     def _run_restore(self, name: str, handler: FaultHandlerProcess) -> int:
-        """Run ``criu restore`` and return the process ID."""
         directory, root, pid = str(self._task_directory(name)), f"{self._container.runtime_directory}/root", 0
         try:
             handler.wait_until_ready()
             externals = mounts.list_external_mounts(self._container, directory)
             pid = runner.restore(self._criu, self._image_directory(name), root, externals, handler.is_healthy)
             handler.retain_uffds()
-            self._verify_sandbox(pid, directory)
+            if violation := verify.find_violation(pid, self._container, directory):
+                raise MigrationError(f"the restored process violates this node's sandbox: it has {violation}")  # noqa: TRY301
         except BaseException as error:
             if pid:
                 processes.kill_child(pid)
@@ -415,10 +416,6 @@ class HelperServer:
                 raise MigrationError(handler.failure_reason) from error
             raise
         return pid
-
-    def _verify_sandbox(self, pid: int, directory: str) -> None:
-        if violation := verify.find_violation(pid, self._container, directory):
-            raise MigrationError(f"the restored process violates this node's sandbox: it has {violation}")
 
     def _finish_restore(self, pid: int, handler: FaultHandlerProcess) -> None:
         """Wait until a restored process has all its pages, and kill it if the transfer fails."""

@@ -31,7 +31,7 @@ from computemesh.node_agent.migration.postcopy.missing_pages import RangeSet
 SOCKET_NAME = "lazy-pages.socket"
 RESTORE_FINISHED = 0x52535446
 """Sent by ``criu restore`` after the PID and userfaultfd of each process."""
-PS_IOV_GET, PS_IOV_CLOSE = 7, 0x1023
+PS_IOV_GET, PS_IOV_CLOSE = 7, 0x1023  # Commands of CRIU's page server.
 PAGE_REQUEST = struct.Struct("=I4xQQQ")
 """Command, page count, address and PID. A response starts with the same header."""
 
@@ -127,17 +127,17 @@ class FaultHandler:
         except BlockingIOError:  # An earlier chunk has resolved the fault.
             return
         event, arg1, arg2, arg3 = UFFD_MESSAGE.unpack(data)
-        if event == EVENT_PAGEFAULT:
+        if event == EVENT_PAGEFAULT:  # arg2 is the address.
             self._faults.append((space, arg2 // PAGE_SIZE * PAGE_SIZE))
-        elif event == EVENT_FORK:
+        elif event == EVENT_FORK:  # The first 32 bits of arg1 are the child's userfaultfd.
             # Pending responses go only to the parent, so the child must request them again.
             missing = RangeSet([*space.missing, *space.requested])
             self._register(AddressSpace(struct.unpack_from("=I", data, 8)[0], space.image_pid, space.image, missing))
-        elif event == EVENT_REMAP:
+        elif event == EVENT_REMAP:  # The arguments are the old address, the new address and the length.
             for ranges in (space.missing, space.requested):
                 ranges.remap(arg1, arg2, arg3)
             self._ioctl(space, UFFDIO_WAKE, arg1, arg3)
-        elif event in (EVENT_REMOVE, EVENT_UNMAP):
+        elif event in (EVENT_REMOVE, EVENT_UNMAP):  # The arguments are the start and end address.
             for ranges in (space.missing, space.requested):
                 ranges.remove(arg1, arg2)
             # Make waiting threads retry. UFFDIO_UNREGISTER is unsafe: other memory may have been remapped here.
@@ -147,7 +147,7 @@ class FaultHandler:
         if (span := space.missing.find(page)) is not None:
             start = max(span.start, page // self._chunk_size * self._chunk_size)
             self._fetch(space, start, min(span.end, start + self._chunk_size))
-        elif space.requested.find(page) is None:
+        elif space.requested.find(page) is None:  # The dump has no data for this page.
             self._ioctl(space, UFFDIO_ZEROPAGE, page, PAGE_SIZE, 0, 0)
             self._ioctl(space, UFFDIO_WAKE, page, PAGE_SIZE)
 
@@ -231,7 +231,7 @@ class FaultHandler:
                     return total
             elif error in (errno.ENOENT, errno.EEXIST):  # The page is unmapped or already present.
                 total += PAGE_SIZE
-            else:
+            else:  # The process has exited.
                 return length
         return total
 
@@ -243,7 +243,7 @@ class FaultHandler:
         if self._libc_ioctl(space.uffd, ctypes.c_ulong(request), argument) == 0:
             return 0, argument[-1]
         error = ctypes.get_errno()
-        if error in (errno.ESRCH, errno.ENOSPC):
+        if error in (errno.ESRCH, errno.ENOSPC):  # Both mean that the process has exited.
             self._unregister(space)
         elif error not in (errno.EAGAIN, errno.ENOENT, errno.EEXIST):
             raise OSError(error, os.strerror(error))
@@ -283,7 +283,7 @@ def main() -> None:
             traceback.print_exc()
             if not handler.restored:  # Exiting makes the restore fail.
                 raise
-            os.write(0, b"0")
+            os.write(0, b"0")  # Report the failure (see `COMPLETE`).
             # Exiting now would give zero pages to forked children. Wait until the helper has killed them.
             os.read(0, 1)
             raise

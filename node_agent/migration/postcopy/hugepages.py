@@ -16,12 +16,11 @@ from pathlib import Path
 from computemesh.node_agent.migration.criu.image_format import PAGE_SIZE
 from computemesh.node_agent.platforms import processes
 from computemesh.node_agent.platforms.linux.namespaces import collapse_huge_pages
-from computemesh.node_agent.platforms.processes import walk_tree
 from computemesh.utils.errors import log_and_suppress
 
 HUGE_PAGE_SIZE_FILE = Path("/sys/kernel/mm/transparent_hugepage/hpage_pmd_size")
 PAGE_PRESENT = 1 << 63
-"""The highest bit of an entry in ``/proc/PID/pagemap``."""
+"""The highest bit of a page's 8-byte entry in ``/proc/PID/pagemap``."""
 SMAPS_AREA = re.compile(
     r"^([0-9a-f]+)-([0-9a-f]+) .*?^AnonHugePages: +(\d+) kB$.*?^VmFlags:(.*?)$", re.MULTILINE | re.DOTALL
 )
@@ -33,7 +32,7 @@ POLL_INTERVAL = 0.2
 def find_candidates(smaps: str, size: int) -> Iterator[int]:
     """Yield the aligned addresses in MADV_HUGEPAGE mappings that are not fully backed by pages of `size` bytes."""
     for start, end, huge_kib, flags in SMAPS_AREA.findall(smaps):
-        addresses = range(-(-int(start, 16) // size) * size, int(end, 16) - size + 1, size)
+        addresses = range((int(start, 16) + size - 1) // size * size, int(end, 16) - size + 1, size)
         if "hg" in flags.split() and int(huge_kib) << 10 < len(addresses) * size:
             yield from addresses
 
@@ -45,7 +44,7 @@ def restore(pid: int) -> None:
     """
     with log_and_suppress(OSError):  # Huge pages are only an optimization.
         size = int(HUGE_PAGE_SIZE_FILE.read_text("ascii"))
-        for member in walk_tree(pid):
+        for member in processes.walk_tree(pid):
             _collapse(member, size)
 
 
@@ -58,7 +57,7 @@ def _collapse(pid: int, size: int) -> None:
                     time.sleep(POLL_INTERVAL)
                 pagemap.seek(address // PAGE_SIZE * 8)
                 entries = memoryview(pagemap.read(size // PAGE_SIZE * 8)).cast("Q")
-                if entries and min(entries) >= PAGE_PRESENT:
+                if entries and min(entries) >= PAGE_PRESENT:  # All pages are resident.
                     try:
                         collapse_huge_pages(pidfd, address, size)
                     except OSError as error:

@@ -35,10 +35,8 @@ class RangeSet:
 
     def find(self, address: int) -> AddressRange | None:
         """Return the range that contains `address`."""
-        for span in self._ranges[self._find_index(address) :][:1]:
-            if span.start <= address:
-                return span
-        return None
+        index = self._find_index(address)
+        return self._ranges[index] if index < len(self._ranges) and self._ranges[index].start <= address else None
 
     def add(self, span: AddressRange) -> None:
         """Add a range, which must not overlap an existing one."""

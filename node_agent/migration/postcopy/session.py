@@ -36,7 +36,7 @@ RESERVED_FDS = 1000
 """Descriptors that CRIU may need in addition to the pipes."""
 PIPE_LIMIT_FILE = Path("/proc/sys/fs/pipe-max-size")
 SYSCTL_FILE = Path("/etc/sysctl.d/60-computemesh.conf")
-_PIDFD_GETFD = 438
+_PIDFD_GETFD = 438  # The system call number of pidfd_getfd(2).
 
 
 class FaultHandlerProcess:
@@ -117,7 +117,7 @@ class FaultHandlerProcess:
         """Wait for the handler and close the userfaultfds, so that the kernel handles faults again."""
         self._process.wait()
         self._page_socket.close()
-        with suppress(KeyError):
+        with suppress(KeyError):  # Two threads may close the handler at once, and `popitem` is atomic.
             while True:
                 os.close(self._uffds.popitem()[1])
 

@@ -15,7 +15,7 @@ from computemesh.node_agent.migration.transfer.stream import RecordStream
 from computemesh.security.certificates import Peer, Role
 from computemesh.utils.errors import log_and_suppress
 
-_CRIU_PEER = Peer(Role.NODE, "the local CRIU process", 0)
+_CRIU_PEER = Peer(Role.NODE, "the local CRIU process", serial=0)  # Only the name is used, in error messages.
 
 
 class PageStream(RecordStream):

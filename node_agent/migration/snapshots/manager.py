@@ -40,7 +40,6 @@ from computemesh.utils.errors import log_and_suppress
 logger = logging.getLogger(__name__)
 
 MAX_FREE_DISK_FRACTION = 0.5
-"""Share of the free disk space that a snapshot may use."""
 NODE_IN_USE = "the node is in use by its owner"
 
 
@@ -176,6 +175,7 @@ class SnapshotManager:
             mounts.validate_name(request.name)
             async with self._get_lock(request.name):
                 directory = self._directory / request.name / validate_id(request.transfer_id)
+                # A store is named after its first snapshot, and also holds the later ones.
                 store = self._stores.setdefault(request.name, SnapshotStore(directory))
                 statistics = await self._take_snapshot(request, store)
                 self._report(request.transfer_id, "saved", name=request.name, **statistics)
@@ -185,7 +185,6 @@ class SnapshotManager:
             self._report_failure(request.transfer_id, request.name, error)
 
     async def _take_snapshot(self, request: TakeSnapshot, store: SnapshotStore) -> dict[str, int | float]:
-        """Write a snapshot to `store` and return its statistics."""
         registry, container = self._registry, self._agent.get_container()
         process = registry.processes.get(request.name)
         if process is None or container is None or process.transfer_id:
@@ -197,11 +196,13 @@ class SnapshotManager:
                 try:
                     if inspection.memory > (free := await registry.run_in_thread(self._agent.get_free_memory)):
                         required = inspection.memory >> 20
-                        raise MigrationError(f"a snapshot needs {required} MB of memory, but {free >> 20} MB are free")
+                        raise MigrationError(
+                            f"a snapshot needs {required} MiB of memory, but {free >> 20} MiB are free"
+                        )
                     quota = await registry.run_in_thread(self._get_free_space)
                     manifest = await registry.run_in_thread(relay.read_manifest, manifest_fd)
                     if registry.suspended or process.transfer_id:
-                        raise MigrationError(NODE_IN_USE)
+                        raise MigrationError(NODE_IN_USE if registry.suspended else "the process is migrating")
                     process.needs_gpu_restore = inspection.uses_gpu
                     writer = WriterProcess(partial(helper.snapshot, request.name, request.transfer_id))
                     encoded = msgspec.json.encode(manifest).decode()
@@ -247,7 +248,7 @@ class SnapshotManager:
         return time.monotonic() - start_time
 
     async def _replicate(self, request: TakeSnapshot, store: SnapshotStore) -> None:
-        """Copy the snapshot to the requested agent, which reports it to the driver."""
+        """Copy the snapshot to the target, which reports it to the driver."""
         if self._registry.suspended:
             raise MigrationError(NODE_IN_USE)
         run_in_thread = self._registry.run_in_thread

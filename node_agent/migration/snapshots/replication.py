@@ -2,7 +2,7 @@
 
 Replication is incremental::
 
-    sender                                  receiver
+    source                                  target
     offer, store name and size        ->
                                       <-    IDs of existing snapshots
     missing blocks, manifest, index   ->
@@ -66,7 +66,7 @@ def receive_replica(stream: RecordStream, directory: Path, snapshot_id: str, quo
     store = SnapshotStore(directory / validate_id(str(header.get("store"))))
     existing = store.list_snapshots()
     if not existing and int(header.get("size", 0)) > quota:
-        raise MigrationError(f"the snapshot needs {int(header['size']) >> 20} MB, but {quota >> 20} MB are available")
+        raise MigrationError(f"the snapshot needs {int(header['size']) >> 20} MiB, but {quota >> 20} MiB are available")
     stream.send_message(existing=existing)
     files = {MANIFEST: bytearray(), INDEX_FILE: bytearray()}
     received = 0
@@ -77,7 +77,7 @@ def receive_replica(stream: RecordStream, directory: Path, snapshot_id: str, quo
                 kind, name, number, size = record
                 received += size
                 if received > quota or size > CHUNK_SIZE:
-                    raise MigrationError(f"the snapshot exceeds the available {quota >> 20} MB")
+                    raise MigrationError(f"the snapshot exceeds the available {quota >> 20} MiB")
                 data = stream.read(size)
                 if kind == BLOCK_CHUNK:
                     write_at(blocks_fd, data, number)
@@ -96,7 +96,7 @@ def send_for_restore(stream: RecordStream, offer: TransferOffer, store: Snapshot
     manifest = msgspec.json.decode((store.directory / snapshot_id / MANIFEST).read_bytes(), type=Manifest)
     request = ReplaySnapshot(offer.name, snapshot_id, offer.transfer_id, protocol.send_offer(stream, offer, manifest))
     relay.replay(stream, request, _read_records(store, snapshot_id))
-    stream.receive_message()
+    stream.receive_message()  # The target has restored the process.
     protocol.hand_off(stream, {"bytes": stream.bytes_sent, "snapshot_id": snapshot_id})
 
 

@@ -23,14 +23,15 @@ from computemesh.node_agent.executors.process.channel import OUTBOX_FILE, genera
 from computemesh.node_agent.migration import MigrationError
 from computemesh.node_agent.migration.transfer import archive
 from computemesh.node_agent.migration.transfer.archive import CHUNK_SIZE, END, FILE, IMAGE_CHUNK, MANIFEST, StreamRecord
-from computemesh.node_agent.migration.transfer.hmac import RecordHmac
+from computemesh.node_agent.migration.transfer.hmac import DIGEST_SIZE, RecordHmac
+from computemesh.node_agent.migration.transfer.protocol import closing_fd
 from computemesh.node_agent.migration.transfer.stream import RecordStream
 from computemesh.node_agent.platforms.linux.namespaces import punch_hole
 from computemesh.utils.errors import log_and_suppress
 
 BLOCK_SIZE = 4096
 """The unit of deduplication in bytes: one memory page."""
-HASH_SIZE = 16
+HASH_SIZE = 16  # Bytes per block hash (see `SnapshotStore.create_hasher`).
 EMPTY_FILE_METADATA = archive.FILE_METADATA.pack(0, 0)
 BLOCKS_FILE, INDEX_FILE = "blocks", "index"
 ID_PATTERN = re.compile(r"[0-9a-f]{16}")
@@ -65,7 +66,7 @@ def merge_extents(extents: Iterable[tuple[int, int]]) -> list[tuple[int, int]]:
     result: list[tuple[int, int]] = []
     for first, count in sorted(extents):
         end = first + count
-        if result and first <= sum(result[-1]):
+        if result and first <= sum(result[-1]):  # The sum of an extent is its end.
             start = result[-1][0]
             result[-1] = start, max(end, sum(result[-1])) - start
         else:
@@ -108,6 +109,7 @@ class SnapshotStore:
         """
         from cryptography.hazmat.primitives.ciphers.aead import AESGCM  # Not available in the migration service.
 
+        # GMAC is AES-GCM with an empty plaintext. The block is the associated data, and the nonce is zero.
         return partial(AESGCM(sha256(self.directory.name.encode()).digest()).encrypt, bytes(12), b"")
 
     def list_snapshots(self) -> list[str]:
@@ -121,7 +123,7 @@ class SnapshotStore:
         """Read a snapshot's index, or raise `MigrationError` if it is missing or damaged."""
         try:
             contents = (self.directory / validate_id(snapshot_id) / INDEX_FILE).read_bytes()
-            digest, payload = contents[:32], contents[32:]
+            digest, payload = contents[:DIGEST_SIZE], contents[DIGEST_SIZE:]
             if sha256(payload).digest() == digest:
                 return msgspec.msgpack.decode(payload, type=list[IndexEntry])
         except (OSError, msgspec.DecodeError) as error:
@@ -159,11 +161,9 @@ class SnapshotStore:
             blocks_fd = self.open_blocks()
         except OSError as error:
             raise MigrationError(f"cannot read snapshot {snapshot_id}: {error}") from None
-        try:
+        with closing_fd(blocks_fd):
             for record in self.read_index(snapshot_id):
                 self.read_data(blocks_fd, record)
-        finally:
-            os.close(blocks_fd)
 
     def commit(self, snapshot_id: str, index: bytes, manifest: bytes) -> None:
         """Atomically add a snapshot whose blocks are already written."""
@@ -184,16 +184,10 @@ class SnapshotStore:
             unused = subtract_extents(self.get_extents(expired), self.get_extents(retained))
             for snapshot_id in expired:
                 shutil.rmtree(self.directory / snapshot_id, ignore_errors=True)
-            with log_and_suppress(OSError):  # Not every file system can punch holes.
-                self._free_blocks(unused)
-
-    def _free_blocks(self, extents: Extents) -> None:
-        blocks_fd = self.open_blocks(os.O_RDWR)
-        try:
-            for first, count in extents:
-                punch_hole(blocks_fd, first * BLOCK_SIZE, count * BLOCK_SIZE)
-        finally:
-            os.close(blocks_fd)
+            # Not every file system can punch holes.
+            with log_and_suppress(OSError), closing_fd(self.open_blocks(os.O_RDWR)) as blocks_fd:
+                for first, count in unused:
+                    punch_hole(blocks_fd, first * BLOCK_SIZE, count * BLOCK_SIZE)
 
     def trim(self) -> None:
         """Discard the blocks of an aborted snapshot."""
@@ -223,8 +217,8 @@ def replay(records: Iterable[StreamRecord], target: RecordStream, transfer_id: s
             break
         stored_hmac.update(kind, name, number, data)
         if (kind, name) == (FILE, OUTBOX_FILE.encode()):
-            # Start a new output generation. The original process may have written other output after the snapshot.
-            output_size = int.from_bytes(data[:8], "big")
+            # Mark where the output may start to differ from the original process's (see `executors.process.channel`).
+            output_size = int.from_bytes(data[:8], "big")  # The first field of `FILE_METADATA`.
             target.send(FILE, generation_filename(output_size, transfer_id).encode(), 0o644, EMPTY_FILE_METADATA)
         if kind == IMAGE_CHUNK:
             kind, data = compressor.encode(memoryview(data), target.speed)

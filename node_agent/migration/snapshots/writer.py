@@ -69,7 +69,7 @@ class BlockWriter:
                     self._block_by_hash.update(zip(hashes, blocks, strict=True))
         store.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._blocks_fd = store.open_blocks(os.O_RDWR | os.O_CREAT)
-        self._next_block = -(-os.fstat(self._blocks_fd).st_size // BLOCK_SIZE)
+        self._next_block = (os.fstat(self._blocks_fd).st_size + BLOCK_SIZE - 1) // BLOCK_SIZE
         self.size = self.new_bytes = 0
         """Bytes before and after deduplication."""
 
@@ -94,42 +94,43 @@ class BlockWriter:
             else:
                 extents.append((index, 1))
             extent_end = index + 1
-        self._write(b"".join(new_blocks), len(new_blocks))
+        new_data = b"".join(new_blocks)
+        self.new_bytes += len(new_data)
+        if self.new_bytes > self._quota:
+            raise MigrationError(
+                f"not enough space for the snapshot: {self._quota >> 20} MiB are available "
+                "(see computemesh.checkpoints.snapshot-quota)"
+            )
+        write_at(self._blocks_fd, new_data, start * BLOCK_SIZE)
+        self._next_block += len(new_blocks)
         self.size += size
         self.records.append(IndexEntry(kind, name, number, size, extents=extents, hashes=bytes(hashes)))
-
-    def _write(self, data: bytes, blocks: int) -> None:
-        self.new_bytes += len(data)
-        if self.new_bytes > self._quota:
-            raise MigrationError("not enough space for the snapshot (see computemesh.checkpoints.snapshot-quota)")
-        write_at(self._blocks_fd, data, self._next_block * BLOCK_SIZE)
-        self._next_block += blocks
 
 
 class _SnapshotWriter:
     def __init__(self, request: BeginSnapshot) -> None:
         self._request = request
         self._store = SnapshotStore(Path(request.directory))
-        self._recorder = BlockWriter(self._store, request.quota)
+        self._blocks = BlockWriter(self._store, request.quota)
         self._helper = RecordStream(socket.socket(fileno=request.stream_fd), HELPER_PEER)
-        self._helper.receive_message()
+        self._helper.receive_message()  # The helper has reserved memory for the dump.
 
     def store_files(self) -> None:
-        self._helper.send_message()
+        self._helper.send_message()  # The helper may now suspend the process.
         self._store_records()
 
     def store_memory(self) -> dict[str, float]:
         lower_own_priority(self._request.dedicated)
         self._store_records()
-        index = encode_index(self._recorder.records)
+        index = encode_index(self._blocks.records)
         self._store.commit(self._request.snapshot_id, index, self._request.manifest.encode())
-        return {"bytes": self._recorder.size, "new_bytes": self._recorder.new_bytes, "cpu_seconds": time.process_time()}
+        return {"bytes": self._blocks.size, "new_bytes": self._blocks.new_bytes, "cpu_seconds": time.process_time()}
 
     def _store_records(self) -> None:
         for record in iter_records(self._helper):
-            if record[0] == MESSAGE:
+            if record[0] == MESSAGE:  # It separates the task's files from the images.
                 return
-            self._recorder.append(*record)
+            self._blocks.append(*record)
 
 
 def main() -> None:

@@ -1,1 +1,1 @@
-"""Transfer of process snapshots between agents."""
+"""Transfer of process dumps between agents."""

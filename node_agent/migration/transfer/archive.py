@@ -1,7 +1,7 @@
 """Serialize the CRIU images and the task directory of a process as a stream of records.
 
-Received records are untrusted. Paths must stay inside the destination, and symlinks are created last so that nothing is
-written through them. Transfer failures raise `MigrationError`.
+Received records are untrusted. Paths must stay inside the task directory, and symlinks are created last so that nothing
+is written through them. Transfer failures raise `MigrationError`.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ POLL_INTERVAL = 0.003
 PAGES_PATTERN = re.compile(r"pages-\d+\.img")
 """The images that hold memory. CRIU only appends to them, so they can be sent during the dump."""
 IMAGE_PATTERN = re.compile(r"[\w.-]+\.img")
-ALIGNMENT = max(4096, mmap.ALLOCATIONGRANULARITY)
+ALIGNMENT = max(4096, mmap.ALLOCATIONGRANULARITY)  # Offsets for mmap must be a multiple of this.
 FILE_METADATA = struct.Struct("!QQ")  # Size, and modification time in nanoseconds.
 _MMAP_FLAGS = mmap.MAP_SHARED | getattr(mmap, "MAP_POPULATE", 0) if hasattr(mmap, "MAP_SHARED") else 0
 
@@ -119,7 +119,7 @@ def reserve_memory(images_fd: int, size: int) -> None:
     """
     fd = os.open(FIRST_PAGES_IMAGE, os.O_WRONLY | os.O_CREAT, 0o600, dir_fd=images_fd)
     try:
-        for _ in range(-(-size // len(ZEROS))):
+        for _ in range(0, size, len(ZEROS)):
             os.write(fd, ZEROS)
     finally:
         os.close(fd)
@@ -199,7 +199,7 @@ def receive(stream: RecordStream, images_fd: int, directory: Path, max_size: int
             if kind not in (IMAGE_CHUNK, COMPRESSED_CHUNK):
                 remaining -= size
             if remaining < 0 or size > CHUNK_SIZE:
-                raise MigrationError(f"the task's files exceed the declared size of {max_size >> 20} MB")
+                raise MigrationError(f"the task's files exceed the declared size of {max_size >> 20} MiB")
             data = buffer[:size]
             stream.read_into(data)
             if kind == COMPRESSED_CHUNK:

@@ -72,7 +72,7 @@ class SignedStream(RecordStream):
 
     def read_header(self) -> tuple[bytes, bytes, int, int]:
         """Read a record header. At `END`, raise `MigrationError` if the signature is invalid."""
-        before = self._hmac.hash.copy()
+        before = self._hmac.hash.copy()  # Reading updates the HMAC, but the signature does not cover `END` itself.
         kind, name, number, size = super().read_header()
         if kind != END:
             return kind, name, number, size

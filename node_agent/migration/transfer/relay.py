@@ -1,8 +1,9 @@
-"""Relay signed snapshots between the local migration helper and another agent, without interpreting them."""
+"""Relay signed dumps between the local migration helper and another agent, without interpreting them."""
 
 from __future__ import annotations
 
 import contextlib
+import logging
 import socket
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
@@ -20,7 +21,9 @@ from computemesh.node_agent.migration.transfer.archive import END, StreamRecord,
 from computemesh.node_agent.migration.transfer.stream import RecordStream
 from computemesh.security.certificates import Peer, Role
 
-HELPER_PEER = Peer(Role.NODE, "the local migration helper", 0)
+logger = logging.getLogger(__name__)
+
+HELPER_PEER = Peer(Role.NODE, "the local migration helper", serial=0)  # Only the name is used, in error messages.
 T = TypeVar("T")
 HelperCall = Callable[[int], T]
 """A blocking helper request that reads from or writes to the given socket descriptor."""
@@ -61,9 +64,10 @@ def replay(stream: RecordStream, request: ReplaySnapshot, records: Iterable[Stre
             for record in records:
                 local.send(*record)
                 last = record[0]
-            if last != END:
+            if last != END:  # Make the helper reject a truncated snapshot instead of waiting for more.
                 local.send(END)
         except MigrationError:
+            logger.debug("Cannot pass snapshot %s to the helper", request.snapshot_id, exc_info=True)
             local.shutdown()
 
     def forward(local: RecordStream) -> None:

@@ -25,7 +25,7 @@ MAX_MESSAGE_SIZE = 64 << 20
 HANDSHAKE_TIMEOUT = 10.0
 IDLE_TIMEOUT = 300.0
 """Seconds to wait for a busy peer. An unreachable peer is detected within `KEEPALIVE_TIMEOUT`."""
-LINGER_TIMEOUT = 2.0
+LINGER_TIMEOUT = 2.0  # Seconds that `reject` drains the input.
 KEEPALIVE_TIMEOUT = 5
 MAX_COALESCED_SIZE = 8192
 """Data of up to this many bytes is sent in the same write as its header."""
@@ -47,7 +47,7 @@ class RecordStream:
     @classmethod
     def connect(cls, address: str, context: MeshSSLContext) -> RecordStream:
         """Connect to the agent at ``host:port``."""
-        from computemesh.net.address import parse_address  # Keeps this module out of the migration service.
+        from computemesh.net.address import parse_address  # Not available in the migration service.
 
         try:
             sock = socket.create_connection(parse_address(address), HANDSHAKE_TIMEOUT)

@@ -73,8 +73,8 @@ REQUIRED = replace(AVAILABLE, memory=100 * MB, disk=MB)
         ({"packages": {}}, "numpy is 2.1 on the source, but missing on the target"),
         ({"files": {"/usr/lib/libm.so.6": "bb"}}, "libm.so.6 is different on the target"),
         ({"files": {}}, "libm.so.6 is missing on the target"),
-        ({"memory": 300 * MB}, "needs 328 MB"),
-        ({"disk": 0}, "files take 1 MB"),
+        ({"memory": 300 * MB}, "needs 328 MiB"),
+        ({"disk": 0}, "files take 1 MiB"),
         ({"seccomp_hash": "cc"}, "different seccomp filter"),
     ],
 )
@@ -121,7 +121,7 @@ def test_open_file_blockers() -> None:
     assert blocker(result["12"]) == "the task has an open connection to 10.0.5.2:443"
     assert "io_uring" in blocker(OpenFile("anon_inode:[io_uring]"))
     assert "UDP" in blocker(OpenFile("socket:[7]", "udp", "07", "10.0.0.1:53"))
-    assert "deleted file of 2048 MB" in blocker(OpenFile("/task/tmp/x (deleted)", size=2 << 30))
+    assert "deleted file of 2048 MiB" in blocker(OpenFile("/task/tmp/x (deleted)", size=2 << 30))
     journals = {b"\1\1": "database home/a.db open, which needs journal_mode=wal", b"\2\2": ""}
     for versions, reason in journals.items():
         assert reason in blocker(OpenFile("/task/home/a.db", header=b"SQLite format 3\0\x10\0" + versions))
