@@ -7,12 +7,14 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import os
 import signal
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
+from functools import lru_cache
 from pathlib import Path
 
 InputSource = Callable[[], float | None]
@@ -22,6 +24,18 @@ ActivitySource = Callable[[], str]
 
 SCREEN_KEPT_ON = "a video, call or presentation is keeping the screen on"
 DEDICATED_NICE, SHARED_NICE = 5, 19
+
+# The agent repeats a suspension with every sample, which would flood the log.
+_warn_once = lru_cache(logging.getLogger(__name__).warning)
+
+
+@contextlib.contextmanager
+def warn_on_failure(action: str, other_error: type[Exception] = OSError) -> Iterator[None]:
+    """Log a warning instead of raising `OSError` or `other_error`."""
+    try:
+        yield
+    except (OSError, other_error) as error:
+        _warn_once(f"Cannot {action}: {error}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,12 +59,13 @@ class ProcessBackend:
     def lower_own_priority(self, dedicated: bool) -> None:
         """Lower the priority of this process and its future children: slightly if `dedicated`, else to the minimum."""
         nice = DEDICATED_NICE if dedicated else SHARED_NICE
-        with contextlib.suppress(OSError):
+        with warn_on_failure("lower the CPU priority"):
             os.setpriority(os.PRIO_PROCESS, 0, max(nice, os.getpriority(os.PRIO_PROCESS, 0)))
 
     def set_suspended(self, pid: int, suspended: bool) -> None:
         """Suspend or resume a process, unless it has exited."""
-        with contextlib.suppress(OSError):
+        action = "suspend" if suspended else "resume"
+        with warn_on_failure(f"{action} process {pid}"), contextlib.suppress(ProcessLookupError):
             os.kill(pid, signal.SIGSTOP if suspended else signal.SIGCONT)
 
     def list_children(self, pid: int) -> list[int]:
@@ -108,6 +123,7 @@ class Desktop(ABC):
 def _list_login_terminals() -> list[Path]:
     import psutil
 
+    # A name with a colon is an X display, not a device.
     return [Path("/dev", user.terminal) for user in psutil.users() if user.terminal and ":" not in user.terminal]
 
 

@@ -10,6 +10,8 @@ import sys
 import time
 from collections.abc import Iterable, Iterator
 
+from computemesh.utils.errors import log_and_suppress
+
 if sys.platform == "linux":
     from computemesh.node_agent.platforms.linux.processes import LinuxProcessBackend as _Backend
 elif sys.platform == "win32":
@@ -24,7 +26,7 @@ KILL: int = getattr(signal, "SIGKILL", signal.SIGTERM)
 """SIGKILL, or its equivalent on Windows."""
 MAX_SUSPEND_PASSES = 20
 SUSPEND_POLL_INTERVAL = 0.0005
-STOPPED_STATES, EXITED_STATES = "Tt", "ZXx"
+STOPPED_STATES, EXITED_STATES = "Tt", "ZXx"  # state letters in /proc/PID/stat
 
 _backend = _Backend()
 become_subreaper = _backend.become_subreaper
@@ -55,7 +57,7 @@ def walk_tree(root: int) -> Iterator[int]:
 def kill_tree(root: int) -> None:
     """Kill `root` and its descendants, including those in other process groups."""
     for pid in list(walk_tree(root)):
-        with contextlib.suppress(OSError):
+        with log_and_suppress(OSError), contextlib.suppress(ProcessLookupError):
             os.kill(pid, KILL)
 
 
@@ -85,12 +87,12 @@ def kill_children(timeout: float) -> None:
 
 def signal_group(group: int, signum: int) -> None:
     """Send a signal to a process group, if it still exists."""
-    with contextlib.suppress(ProcessLookupError, PermissionError):
+    with log_and_suppress(PermissionError), contextlib.suppress(ProcessLookupError):
         os.killpg(group, signum)
 
 
 def interrupt(root: int) -> None:
-    """Send SIGINT to the process group of the first child of `root`."""
+    """Send SIGINT to a migratable task. Its process is the first child of `root`, the container's init process."""
     for child in list_children(root)[:1]:
         with contextlib.suppress(ProcessLookupError):
             signal_group(os.getpgid(child), signal.SIGINT)
@@ -134,13 +136,13 @@ def get_process_state(pid: int) -> str:
             line = file.read()
     except OSError:
         return "X"
-    return chr(line[line.rindex(b")") + 2])
+    return chr(line[line.rindex(b")") + 2])  # the state follows "PID (command) "
 
 
 def is_stopped(pid: int) -> bool:
     """Return whether a process is stopped or has exited. Always true on systems other than Linux."""
     state = get_process_state(pid)
-    if state == "D":  # a parent in vfork() cannot run while its child is stopped
+    if state == "D":  # uninterruptible sleep: a parent in vfork() cannot run while its child is stopped
         return any(get_process_state(child) in STOPPED_STATES for child in list_children(pid))
     return state in STOPPED_STATES + EXITED_STATES
 
@@ -155,5 +157,5 @@ def set_tree_affinity(cores: frozenset[int], root: int) -> None:
     for pid in walk_tree(root):
         with contextlib.suppress(OSError):
             for thread in os.listdir(f"/proc/{pid}/task"):  # noqa: PTH208 - hot path
-                with contextlib.suppress(OSError):
+                with log_and_suppress(OSError), contextlib.suppress(ProcessLookupError):
                     os.sched_setaffinity(int(thread), cores)

@@ -15,6 +15,7 @@ from computemesh.node_agent.platforms.base import (
     ProcessBackend,
     ServiceConfig,
     ServiceDefinition,
+    warn_on_failure,
 )
 
 TASK = "ComputeMesh agent"
@@ -38,11 +39,9 @@ class WindowsProcessBackend(ProcessBackend):
     def set_suspended(self, pid: int, suspended: bool) -> None:
         import psutil
 
-        with contextlib.suppress(psutil.Error, OSError):
-            if suspended:
-                psutil.Process(pid).suspend()
-            else:
-                psutil.Process(pid).resume()
+        action = "suspend" if suspended else "resume"
+        with warn_on_failure(f"{action} process {pid}", psutil.Error), contextlib.suppress(psutil.NoSuchProcess):
+            getattr(psutil.Process(pid), action)()
 
 
 class WindowsDesktop(Desktop):

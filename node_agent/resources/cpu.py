@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterable, Iterator
 
 from computemesh.node_agent.platforms.processes import list_children, walk_tree
 from computemesh.node_agent.resources.bandwidth import BandwidthLimiter
+from computemesh.utils.errors import log_and_suppress
 
 logger = logging.getLogger(__name__)
 
@@ -77,7 +78,7 @@ async def _keep_stopped(root: int, suspended: Callable[[], bool], tree: Callable
 
 def _signal(pids: Iterable[int], signum: int, send: Callable[[int, int], None] = os.kill) -> None:
     for pid in pids:
-        with contextlib.suppress(ProcessLookupError, PermissionError):
+        with log_and_suppress(PermissionError), contextlib.suppress(ProcessLookupError):
             send(pid, signum)
 
 

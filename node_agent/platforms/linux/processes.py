@@ -7,11 +7,17 @@ import ctypes
 import os
 from pathlib import Path
 
-from computemesh.node_agent.platforms.base import DEDICATED_NICE, SHARED_NICE, ProcessBackend, ProcessStats
+from computemesh.node_agent.platforms.base import (
+    DEDICATED_NICE,
+    SHARED_NICE,
+    ProcessBackend,
+    ProcessStats,
+    warn_on_failure,
+)
 
 _PR_SET_PDEATHSIG = 1
 _PR_SET_CHILD_SUBREAPER = 36
-_IOPRIO_IDLE = 3 << 13
+_IOPRIO_WHO_PROCESS, _IOPRIO_IDLE = 1, 3 << 13  # see ioprio_set(2)
 _IOPRIO_SYSCALL = {"x86_64": 251, "aarch64": 30, "riscv64": 30, "ppc64le": 273, "s390x": 282}
 
 
@@ -27,14 +33,18 @@ class LinuxProcessBackend(ProcessBackend):
     def lower_own_priority(self, dedicated: bool) -> None:
         super().lower_own_priority(dedicated)
         # With autogrouping, nice and SCHED_IDLE apply only within a session, so lower the session's priority too.
-        with contextlib.suppress(OSError):
+        with warn_on_failure("lower the session's CPU priority"), contextlib.suppress(FileNotFoundError):
             Path("/proc/self/autogroup").write_text(str(DEDICATED_NICE if dedicated else SHARED_NICE), "ascii")
         if dedicated:
             return
-        with contextlib.suppress(OSError):
+        with warn_on_failure("switch to idle CPU priority"):
             os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))
-        if ioprio_set := _IOPRIO_SYSCALL.get(os.uname().machine):
-            ctypes.CDLL(None).syscall(ioprio_set, 1, 0, _IOPRIO_IDLE)
+        ioprio_set = _IOPRIO_SYSCALL.get(os.uname().machine)
+        with warn_on_failure("switch to idle I/O priority"):
+            if ioprio_set and ctypes.CDLL(None, use_errno=True).syscall(
+                ioprio_set, _IOPRIO_WHO_PROCESS, 0, _IOPRIO_IDLE
+            ):
+                raise OSError(os.strerror(ctypes.get_errno()))
 
     def list_children(self, pid: int) -> list[int]:
         children: list[int] = []
@@ -51,8 +61,8 @@ class LinuxProcessBackend(ProcessBackend):
             return None
         # Skip the command name, which may contain spaces and parentheses.
         fields = line[line.rindex(b")") + 2 :].split()
-        cpu = sum(map(int, fields[11:15])) / os.sysconf("SC_CLK_TCK")
-        return ProcessStats(cpu, int(fields[21]) * os.sysconf("SC_PAGE_SIZE"), int(fields[2]))
+        cpu = sum(map(int, fields[11:15])) / os.sysconf("SC_CLK_TCK")  # utime, stime, cutime, cstime in proc(5)
+        return ProcessStats(cpu, memory=int(fields[21]) * os.sysconf("SC_PAGE_SIZE"), group=int(fields[2]))
 
     def get_peak_memory(self, pid: int | str = "self") -> int:
         # getrusage() would include the parent's peak from before the fork.
@@ -64,4 +74,4 @@ class LinuxProcessBackend(ProcessBackend):
 
     def reset_peak_memory(self) -> None:
         with contextlib.suppress(OSError):
-            Path("/proc/self/clear_refs").write_text("5", "ascii")
+            Path("/proc/self/clear_refs").write_text("5", "ascii")  # 5 resets VmHWM

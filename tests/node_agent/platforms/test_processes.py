@@ -1,5 +1,6 @@
 """Suspending process trees."""
 
+import os
 import subprocess
 import sys
 
@@ -45,3 +46,21 @@ def test_running_process_is_not_stopped():
         busy.kill()
         busy.wait()
     assert is_stopped(busy.pid)
+
+
+@pytest.mark.skipif(sys.platform != "linux" or os.geteuid() != 0, reason="switches to another user")
+def test_denied_suspend_warns_once():
+    code = (
+        "import os; from computemesh.node_agent.platforms.processes import suspend_trees\n"
+        "os.setuid(65534)\n"
+        "for _ in range(2): suspend_trees([os.getppid()], frozenset({os.getpid()}))"
+    )
+    result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
+    assert result.stderr.count(f"Cannot suspend process {os.getpid()}:") == 1
+
+
+def test_suspend_after_exit_logs_nothing(caplog):
+    process = subprocess.Popen(["true"])
+    process.wait()
+    suspend_trees([process.pid])
+    assert "Cannot suspend" not in caplog.text
