@@ -19,7 +19,7 @@ from computemesh.net import wake_on_lan
 from computemesh.node_agent.availability.controller import AvailabilityConfig, AvailabilityController, current_time
 from computemesh.node_agent.availability.enforcer import PolicyEnforcer
 from computemesh.node_agent.connection.client import Outbox
-from computemesh.node_agent.connection.reconnect import NetworkChangeMonitor, SuspendDetector
+from computemesh.node_agent.connection.reconnect import NetworkChangeMonitor, SleepDetector
 from computemesh.node_agent.connection.session import DriverSession
 from computemesh.node_agent.control_server import ControlHandler, ControlServer, find_shared_socket
 from computemesh.node_agent.deploy.upgrade import AgentUpgrader
@@ -174,7 +174,7 @@ class Agent:
     async def _monitor(self) -> None:
         loop = asyncio.get_running_loop()
         deadline = loop.time()
-        sleep_detector = SuspendDetector(self.config.sample_interval)
+        sleep_detector = SleepDetector(self.config.sample_interval)
         while True:
             if slept := sleep_detector.poll():
                 logger.info("The machine slept for %.0f s. Reconnecting.", slept)
@@ -281,8 +281,8 @@ def create_agent(
         outbox.add_event(NodeEvent(kind=kind, text=text))
 
     defaults = {"idle_after": config.idle_after}
-    machine = AvailabilityConfig(config.home / "node", dedicated, desktop.is_present, defaults)
-    controller = AvailabilityController(machine, current_time, report)
+    availability = AvailabilityConfig(config.home / "node", dedicated, desktop.is_present, defaults)
+    controller = AvailabilityController(availability, current_time, report)
     allocate = partial(apply_policy, config.allocation, config.info, total_memory=config.total_memory)
     allocation, info = allocate(controller.policy)
     info = replace(info, wake_on_lan=make_wake_on_lan_info(controller.policy, controller.paused, list_interfaces()))

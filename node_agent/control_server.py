@@ -35,7 +35,7 @@ SHARED_COMMANDS = ("status", "pause", "resume")
 ENDPOINT_FILE = "control.json"
 REQUEST_TIMEOUT = 10.0
 MAX_REQUEST_SIZE = 2**16
-MAX_SOCKET_PATH_LENGTH = 100
+MAX_SOCKET_PATH_LENGTH = 100  # the system's limit is 104 bytes on macOS and 108 on Linux
 MIN_LOGIN_UID = 1000
 TASK_UIDS = range(61184, 65536)
 """User IDs that tasks may have and login accounts do not. See "Users, Groups, UIDs and GIDs" in the systemd docs."""
@@ -156,14 +156,14 @@ class ControlServer:
 
     async def _serve_shared(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         credentials = writer.get_extra_info("socket").getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12)
-        _, uid, _ = struct.unpack("iII", credentials)
-        await self._serve(reader, writer, uid or None)
+        _pid, uid, _gid = struct.unpack("iII", credentials)  # struct ucred, 12 bytes
+        await self._serve(reader, writer, uid or None)  # None gives root full control
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, uid: int | None = None) -> None:
         def handle(request: ControlRequest) -> object:
             is_service_account = uid is not None and (uid < MIN_LOGIN_UID or uid in TASK_UIDS)
             if is_service_account or not hmac.compare_digest(request.secret.encode(), self._secret.encode()):
-                raise ConfigurationError("This user is not allowed to control the agent.")
+                raise ConfigurationError("This user is not allowed to control the agent. Use the owner's account.")
             return self._handle(request, uid)
 
         channel = AsyncChannel(reader, writer, ControlRequest, "control client", MAX_REQUEST_SIZE)

@@ -101,7 +101,7 @@ class AvailabilityController:
         return TaskAllowlist(users, pools, None if executors == ALL_EXECUTORS else executors)
 
     def decide(self, sample: Sample, activity: str, evicted: bool) -> HarvestState:
-        """Update the state from a new sample. See `Observation` for the arguments."""
+        """Update the state from a new sample. See `Observation` for `activity` and `evicted`."""
         now = self._clock()
         self.reload_policy()
         if now.seconds >= self._next_probe:

@@ -24,7 +24,7 @@ logger = logging.getLogger(__name__)
 INPUT_POLL_INTERVAL = 0.05
 """Seconds. Tasks must be suspended within 250 ms of the owner's input."""
 RECENT_INPUT_AGE = 1.0
-"""Seconds. The last sample may have missed input that is more recent."""
+"""Seconds. Newer input is handled immediately, because the last sample may have missed it."""
 MIGRATION_START_TIMEOUT = 3.0
 """Seconds that an eviction waits for the scheduler to start a migration."""
 MIGRATION_TIMEOUT = 30.0

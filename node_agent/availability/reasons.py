@@ -54,14 +54,12 @@ def explain_status(
 ) -> str:
     """Return a one-sentence explanation of the node's state."""
     match status.state:
+        case HarvestState.AVAILABLE if observation.dedicated:
+            return "Available: this is a dedicated node."
         case HarvestState.AVAILABLE:
-            change = None if observation.dedicated else policy.calendar.next_change(now.wall)
+            change = policy.calendar.next_change(now.wall)
             until = f" until {_format_time(change, now)}" if change is not None else ""
-            return (
-                "Available: this is a dedicated node."
-                if observation.dedicated
-                else f"Available{until}: the machine is idle."
-            )
+            return f"Available{until}: the machine is idle."
         case HarvestState.SUSPENDED:
             remaining = max(0.0, policy.evict_after - (now.seconds - status.since))
             prefix = f"Tasks are suspended and will be evicted in {remaining:.0f} s"
@@ -79,17 +77,10 @@ def explain_status(
         return f"{prefix}: {indefinite.text}."
     first, *rest = reasons
     # Omit causes that end before the most important one.
-    relevant = [
-        first,
-        *(
-            reason
-            for reason in rest
-            if first.end_time is None or reason.end_time is None or reason.end_time > first.end_time
-        ),
-    ]
-    next_availability = _format_next_availability(
-        reasons, _estimate_available_time(policy, observation, status, now, reasons), status, now, paused_until
-    )
+    end = first.end_time
+    relevant = [first, *(reason for reason in rest if end is None or reason.end_time is None or reason.end_time > end)]
+    available_time = _estimate_available_time(policy, observation, status, now, reasons)
+    next_availability = _format_next_availability(reasons, available_time, status, now, paused_until)
     return f"{prefix}: {', and '.join(reason.text for reason in relevant)}{next_availability}."
 
 
@@ -206,7 +197,5 @@ def _format_age(seconds: float) -> str:
 
 def _format_time(moment: dt.datetime, now: Timestamp) -> str:
     local, today = moment.astimezone(), now.wall.astimezone()
-    text = f"{local:%H:%M}"
-    if (local - today).total_seconds() < 120:
-        text = f"{local:%H:%M:%S}"
+    text = f"{local:%H:%M:%S}" if local - today < dt.timedelta(minutes=2) else f"{local:%H:%M}"
     return text if local.date() == today.date() else f"{local:%a %d %b} {text}"

@@ -21,7 +21,7 @@ from computemesh.models.node import HarvestState, Sample
 from computemesh.policy.model import Policy
 
 # Seconds that a threshold must stay crossed before a condition triggers or clears.
-LOAD_TRIGGER_DELAY = 1.0
+LOAD_TRIGGER_DELAY = 1.0  # for CPU, memory and GPU memory, which have brief spikes
 LOAD_CLEAR_DELAY = 15.0
 DEFAULT_CLEAR_DELAY = 60.0
 
@@ -121,8 +121,7 @@ def decide(policy: Policy, observation: Observation, status: AvailabilityStatus,
     latches = _update_latches(policy, observation.sample, status.latches, now.seconds)
     causes = _find_causes(policy, observation, status.state, latches, now)
     updated = replace(status, latches=latches, causes=causes)
-    policy_causes = [cause for cause in causes if cause not in (Cause.INPUT, Cause.ACTIVITY)]
-    in_use = len(causes) > len(policy_causes)
+    in_use = Cause.INPUT in causes or Cause.ACTIVITY in causes
     match status.state:
         case HarvestState.AVAILABLE:
             return _decide_while_available(policy, updated, now.seconds, observation.input_age if in_use else None)
@@ -183,7 +182,7 @@ def _check_thresholds(policy: Policy, sample: Sample) -> dict[Cause, tuple[bool,
     vram = min((gpu.vram_free for gpu in sample.gpus), default=None)
     return {
         Cause.LOAD: (
-            sample.cpu_owner >= policy.owner_cpu_threshold < 100,
+            sample.cpu_owner >= policy.owner_cpu_threshold < 100,  # a threshold of 100 % disables the check
             sample.cpu_owner < policy.owner_cpu_threshold * LOAD_CLEAR_FACTOR,
             LOAD_TRIGGER_DELAY,
         ),

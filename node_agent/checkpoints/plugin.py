@@ -41,7 +41,7 @@ RPC_TIMEOUT = 30.0
 FAILED_SAVE_DURATION = 10.0
 """Seconds reported for a failed save. Tasks save less often after a slow save, so this delays the retry by minutes."""
 MAX_NOTE_LENGTH = 300
-"""Limited because notes are sent with every heartbeat."""
+"""A note says why a task cannot be checkpointed. It is sent with every heartbeat, so it must be short."""
 CLEANUP_INTERVAL = 3600.0
 
 Reply = Callable[[FrameKind, Sequence[Buffer]], None]
@@ -192,9 +192,8 @@ class CheckpointExtension:
         except (InvalidCheckpointError, CheckpointQuotaError, OSError) as error:
             # Usually the task has finished in the meantime.
             logger.info("Cannot replicate a checkpoint of task %s from %s: %r", key, source, error)
-            await self._report(
-                "missing" if isinstance(error, InvalidCheckpointError) else "failed", key, token, replicate
-            )
+            status = "missing" if isinstance(error, InvalidCheckpointError) else "failed"
+            await self._report(status, key, token, replicate)
         else:
             await self._report("stored", key, token, replicate)
 
@@ -222,10 +221,8 @@ class CheckpointExtension:
         OSError
             If the worker does not respond.
         """
-        return [
-            await self._fetch_blob(token, part, source)
-            for part in parse_manifest(await self._fetch_blob(token, name, source))
-        ]
+        manifest = await self._fetch_blob(token, name, source)
+        return [await self._fetch_blob(token, part, source) for part in parse_manifest(manifest)]
 
     async def _replicate(self, token: str, name: str, source: str) -> None:
         manifest = await self._fetch_blob(token, name, source)
@@ -283,7 +280,7 @@ class WorkerCheckpointBackend:
             self._token = reply.get("token", "")
             self._candidates = iter(reply.get("checkpoints", ()))
             if not self._token:
-                self.save_duration = None
+                self.save_duration = None  # tells the task not to save
         return self._candidates
 
     def load(self) -> list[Buffer] | None:
@@ -312,7 +309,7 @@ class WorkerCheckpointBackend:
 
     def save(self, parts: Sequence[Buffer]) -> None:
         """Store a checkpoint and notify the scheduler, which arranges its replication."""
-        self._get_candidates()
+        self._get_candidates()  # also fetches the token
         if not self._token:
             return
         self.save_duration, start = None, time.monotonic()
@@ -345,8 +342,9 @@ def _try_load(backend: WorkerCheckpointBackend) -> list[Buffer] | None:
 
 
 def _save_and_reply(backend: WorkerCheckpointBackend, parts: Sequence[Buffer], reply: Reply) -> None:
-    backend.save(parts[1:])
-    reply(FrameKind.CHECKPOINT_SAVED, [parts[0], json.dumps(backend.save_duration).encode()])
+    request_id, *checkpoint = parts
+    backend.save(checkpoint)
+    reply(FrameKind.CHECKPOINT_SAVED, [request_id, json.dumps(backend.save_duration).encode()])
 
 
 def _open_store(directory: str) -> tuple[CheckpointStore, bool]:

@@ -47,11 +47,10 @@ class CheckpointStore:
     """
 
     def __init__(self, url: str, limit: int | None = None) -> None:
-        fs, root = fsspec.core.url_to_fs(url)
-        self._fs = fs
+        self._fs, root = fsspec.core.url_to_fs(url)
         self._root = str(root).rstrip("/")
         self._limit = limit
-        self._local = "file" in (fs.protocol if isinstance(fs.protocol, tuple) else (fs.protocol,))
+        self._local = "file" in (self._fs.protocol if isinstance(self._fs.protocol, tuple) else (self._fs.protocol,))
         self._sizes: dict[str, dict[str, int]] = {}
         """Sizes of the blobs that this instance wrote, by token and name."""
         self._lock = threading.Lock()

@@ -7,6 +7,7 @@ Except for ``join``, they act locally and work while the driver is unreachable. 
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -260,8 +261,8 @@ def uninstall_service(system: bool, home: Path | None) -> None:
     """Stop and remove the service."""
     from computemesh.node_agent.platforms.services import get_service, uninstall
 
-    _, manager = get_service(home_directory(home), system=system)
-    click.echo("Removed the service." if uninstall(manager) else "The service is not installed.")
+    _, definition = get_service(home_directory(home), system=system)
+    click.echo("Removed the service." if uninstall(definition) else "The service is not installed.")
 
 
 @service.command(name="status")
@@ -271,15 +272,15 @@ def service_status(system: bool, home: Path | None) -> None:
     """Show whether the service is installed and running."""
     from computemesh.node_agent.platforms.services import get_service, get_status
 
-    _, manager = get_service(home_directory(home), system=system)
-    click.echo(get_status(manager))
+    _, definition = get_service(home_directory(home), system=system)
+    click.echo(get_status(definition))
 
 
 def _policy_path(home: Path | None) -> Path:
     return _resolve_home(home) / "policy.toml"
 
 
-def _load_settings(home: Path | None) -> tuple[dict[str, tuple[str, str]], Path, str]:
+def _load_settings(home: Path | None) -> tuple[dict[str, Sequence[str]], Path, str]:
     """Return ``{field: (value, source)}``, the policy path and any policy error. Without an agent, read the file."""
     from computemesh.policy.model import format_settings, resolve_settings
     from computemesh.policy.parser import parse_policy, read_policy_file
@@ -290,11 +291,7 @@ def _load_settings(home: Path | None) -> tuple[dict[str, tuple[str, str]], Path,
         file = _policy_path(home)
         settings = format_settings(resolve_settings(parse_policy(read_policy_file(file), str(file)), {}, {}))
         return {name: (line.value, line.source) for name, line in settings.items()}, file, ""
-    return (
-        {name: (value, source) for name, (value, source) in reply["settings"].items()},
-        Path(reply["policy_file"]),
-        reply["policy_error"],
-    )
+    return reply["settings"], Path(reply["policy_file"]), reply["policy_error"]
 
 
 def _update_policy(home: Path | None, field: str, value: object) -> None:

@@ -123,15 +123,15 @@ def join_as_service(options: JoinOptions, home: Path | None) -> str:
     """
     directory = home_directory(home)
     check_name(options.name)
-    service, manager = get_default_service(directory)
+    service, definition = get_default_service(directory)
     # A running service would hold the lock on the home directory and keep running its old version.
-    uninstall(manager)
+    uninstall(definition)
     with _lock_home(directory):
         merged = merge_saved_options(options, directory / OPTIONS_FILE)
         parse_resources(merged)
         identity = load_or_enroll(merged, directory / "node")
         save_options(merged, directory / OPTIONS_FILE)
-    install(service, manager)
+    install(service, definition)
     return identity.name
 
 
@@ -290,7 +290,7 @@ def check_name(name: str) -> None:
 def default_name(hostname: str) -> str:
     """Derive a valid node name from a hostname."""
     cleaned = re.sub(r"[^a-z0-9-]+", "-", hostname.split(".")[0].lower()).strip("-")
-    return cleaned[:63] or "node"
+    return cleaned[:63] or "node"  # the maximum length of a DNS label
 
 
 def leave(home: Path, *, forget: bool) -> str:
@@ -313,7 +313,7 @@ def leave(home: Path, *, forget: bool) -> str:
     deadline = time.monotonic() + EXIT_TIMEOUT
     while True:
         try:
-            with file_lock(directory / "agent.lock"):
+            with file_lock(directory / "agent.lock"):  # the agent holds this lock until it exits
                 break
         except LockHeldError:
             if time.monotonic() > deadline:
@@ -336,8 +336,8 @@ def uninstall_agent(home: Path) -> list[str]:
     ComputeMeshError
         If the agent does not exit, or this user lacks the permission to remove something.
     """
-    for manager in list_services(home):
-        uninstall(manager)
+    for definition in list_services(home):
+        uninstall(definition)
     with contextlib.suppress(AgentNotRunningError):
         leave(home, forget=True)
     for directory in (home / "node", home / "work", work_directory(home, 0, Layer.LANDLOCK)):

@@ -28,15 +28,15 @@ from computemesh.utils.errors import log_and_suppress
 REJECTED_CLOSE_CODE = 4403
 """WebSocket close code with which the driver rejects a node. The close reason is shown to the user."""
 CONNECT_TIMEOUT = 10.0
-PROBE_TIMEOUT = 2.0
+LIVENESS_TIMEOUT = 2.0
 """Seconds that the driver has to respond after a network change."""
 LEAVE_TIMEOUT = 2.0
 MAX_MISSED_ACKS = 5
 SMOOTHING = 0.2
 """Weight of the newest value in the moving average of round-trip times."""
-PROBE_BYTES = 2_000_000
-MAX_SAMPLES = 600
-MAX_EVENTS = 200
+THROUGHPUT_TEST_BYTES = 2_000_000
+MAX_QUEUED_SAMPLES = 600
+MAX_QUEUED_EVENTS = 200
 SAMPLES_PER_HEARTBEAT = 120
 
 
@@ -65,7 +65,7 @@ class DriverWebSocket:
         self._socket: WebSocketClientConnection | None = None
         self._send_times: dict[int, float] = {}
         self._sequence = self._sync_sequence = 0
-        self._heartbeat_interval = 2.0
+        self._heartbeat_interval = 2.0  # until the driver sends its value
         self._heartbeat_due = asyncio.Event()
         self._disconnect_requested = asyncio.Event()
         self._acknowledged = asyncio.Event()
@@ -118,7 +118,7 @@ class DriverWebSocket:
                 heartbeats.cancel()
                 reader.cancel()
                 results = await asyncio.gather(heartbeats, reader, return_exceptions=True)
-            for error in reversed(results):
+            for error in reversed(results):  # prefer the reader's error, which has the driver's reason
                 if isinstance(error, Exception):
                     raise error
         except TimeoutError:
@@ -150,14 +150,14 @@ class DriverWebSocket:
         self._disconnect_requested.set()
 
     def check_alive(self) -> None:
-        """Disconnect unless the driver responds within `PROBE_TIMEOUT`. Cancel any pending connection attempt."""
+        """Disconnect unless the driver responds within `LIVENESS_TIMEOUT`. Cancel any pending connection attempt."""
         if self._socket is None:
             self.disconnect()
         else:
             self._probe_task = asyncio.create_task(self._probe())
 
     async def _probe(self) -> None:
-        if not await self.sync(PROBE_TIMEOUT):
+        if not await self.sync(LIVENESS_TIMEOUT):
             self.disconnect()
 
     def send_heartbeat(self) -> None:
@@ -251,10 +251,9 @@ class DriverWebSocket:
             self._heartbeat_due.clear()
             self._send_times[sequence] = time.monotonic()
             self._write(self._make_heartbeat(sequence))
-            overdue = [
-                sent for sent in self._send_times.values() if time.monotonic() - sent > self._heartbeat_interval / 2
-            ]
-            if len(overdue) > MAX_MISSED_ACKS:
+            # Heartbeats can be sent in bursts, so recent ones do not count as missed.
+            cutoff = time.monotonic() - self._heartbeat_interval / 2
+            if sum(sent < cutoff for sent in self._send_times.values()) > MAX_MISSED_ACKS:
                 raise DriverUnreachableError(f"The driver at {self._identity.driver} has stopped responding.")
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(self._heartbeat_interval):
@@ -303,7 +302,7 @@ def update_moving_average(mean: float, newest: float) -> float:
     return newest if mean == 0 else mean + SMOOTHING * (newest - mean)
 
 
-def measure_throughput(identity: Identity, size: int = PROBE_BYTES) -> float:
+def measure_throughput(identity: Identity, size: int = THROUGHPUT_TEST_BYTES) -> float:
     """Return the lower of the upload and download rates to the driver, in bits per second.
 
     This call blocks. It raises `DriverUnreachableError` if a transfer fails.
@@ -341,9 +340,9 @@ class Outbox:
     """Bounded queues of samples and events for the driver. Samples are retained until the driver has persisted them."""
 
     def __init__(self, events: Iterable[NodeEvent] = ()) -> None:
-        self._samples: deque[Sample] = deque(maxlen=MAX_SAMPLES)
-        self._unacknowledged: deque[tuple[int, list[Sample]]] = deque(maxlen=MAX_SAMPLES)
-        self._events = deque(events, maxlen=MAX_EVENTS)
+        self._samples: deque[Sample] = deque(maxlen=MAX_QUEUED_SAMPLES)
+        self._unacknowledged: deque[tuple[int, list[Sample]]] = deque(maxlen=MAX_QUEUED_SAMPLES)
+        self._events = deque(events, maxlen=MAX_QUEUED_EVENTS)
 
     def add_sample(self, sample: Sample) -> None:
         """Queue a sample."""

@@ -1,4 +1,4 @@
-"""The reconnect loop, and detectors for network changes and system suspends, which trigger an immediate retry."""
+"""The reconnect loop, and detectors for network changes and system sleep, which trigger an immediate retry."""
 
 from __future__ import annotations
 
@@ -29,9 +29,9 @@ REDISCOVERY_DELAY = 6.0
 """Seconds without a connection before other addresses are tried. A driver restart takes less than this."""
 POLL_INTERVAL = 1.0
 MAX_POLL_DELAY = 5.0
-"""Seconds. A poll that is delayed for longer indicates a suspend rather than a busy machine."""
-MIN_SUSPEND_TIME = 2.0
-RTMGRP_LINK, RTMGRP_IPV4_IFADDR, RTMGRP_IPV6_IFADDR = 0x1, 0x10, 0x100
+"""Seconds. A poll that is delayed for longer indicates sleep rather than a busy machine."""
+MIN_SLEEP_TIME = 2.0
+RTMGRP_LINK, RTMGRP_IPV4_IFADDR, RTMGRP_IPV6_IFADDR = 0x1, 0x10, 0x100  # notification groups of rtnetlink(7)
 
 
 class Reconnector:
@@ -121,7 +121,7 @@ class Reconnector:
         self._retry_now.set()
 
     def handle_system_resume(self) -> None:
-        """Reconnect immediately, because the driver may have dropped the connection during the suspend."""
+        """Reconnect immediately, because the driver may have dropped the connection while the machine slept."""
         self._connection.disconnect()
         self._retry_now.set()
 
@@ -132,7 +132,7 @@ def get_routable_addresses() -> frozenset[str]:
 
     up = {name for name, state in psutil.net_if_stats().items() if state.isup}
     ips = {
-        entry.address.partition("%")[0]
+        entry.address.partition("%")[0]  # without the IPv6 zone
         for name, entries in psutil.net_if_addrs().items()
         if name in up
         for entry in entries
@@ -182,7 +182,7 @@ class NetworkChangeMonitor:
         self._reconciled = True
 
     def invalidate(self) -> None:
-        """Reconcile at the next poll even if the addresses are unchanged, as needed after a suspend."""
+        """Make `watch` call `reconcile` even if the addresses are unchanged, as needed after sleep."""
         self._reconciled = False
 
     async def watch(self, on_change: Callable[[], None], reconcile: Callable[[], Awaitable[bool]]) -> None:
@@ -217,28 +217,28 @@ def read_clocks() -> Clocks:
     return Clocks(time.monotonic(), time.clock_gettime(boot) if boot is not None else None)
 
 
-def compute_suspend_time(before: Clocks, after: Clocks, period: float) -> float:
-    """Return the seconds spent suspended between two readings that should be `period` seconds apart.
+def compute_sleep_time(before: Clocks, after: Clocks, period: float) -> float:
+    """Return the seconds spent asleep between two readings that should be `period` seconds apart.
 
-    On Linux, only CLOCK_BOOTTIME advances during a system suspend. On other systems, and for a stopped process, the
-    second reading is late instead. The wall clock is not used because it can be set.
+    On Linux, only CLOCK_BOOTTIME advances during sleep. On other systems, and for a stopped process, the second reading
+    is late instead. The wall clock is not used because it can be set.
     """
     delay = after.monotonic - before.monotonic - period
     if before.boot is not None and after.boot is not None:
-        suspended = (after.boot - before.boot) - (after.monotonic - before.monotonic)
-        if suspended > MIN_SUSPEND_TIME:
-            return suspended + max(0.0, delay)
+        slept = (after.boot - before.boot) - (after.monotonic - before.monotonic)
+        if slept > MIN_SLEEP_TIME:
+            return slept + max(0.0, delay)
     return delay if delay > MAX_POLL_DELAY else 0.0
 
 
-class SuspendDetector:
-    """Detects that the machine or this process was suspended. Must be polled every `period` seconds."""
+class SleepDetector:
+    """Detects that the machine slept or this process was stopped. Must be polled every `period` seconds."""
 
     def __init__(self, period: float, read: Callable[[], Clocks] = read_clocks) -> None:
         self._period, self._read = period, read
         self._previous = read()
 
     def poll(self) -> float:
-        """Return the seconds spent suspended since the last poll, or 0."""
+        """Return the seconds spent asleep since the last poll, or 0."""
         before, self._previous = self._previous, self._read()
-        return compute_suspend_time(before, self._previous, self._period)
+        return compute_sleep_time(before, self._previous, self._period)

@@ -44,7 +44,7 @@ class DriverSession:
         """Queue an event for the next heartbeat."""
         self.outbox.add_event(event)
         if event.kind == WORKER_DIED:
-            self.connection.send_heartbeat()  # the scheduler waits for the cause
+            self.connection.send_heartbeat()  # the scheduler waits to learn why the worker died
 
     async def sync(self) -> None:
         """Wait up to `SYNC_TIMEOUT` seconds for the driver to acknowledge the node's current state."""
@@ -73,7 +73,7 @@ class DriverSession:
 
 
 def _next_incarnation(path: Path) -> int:
-    """Increment and return the persistent count of the agent's starts."""
+    """Increment and return the count of the agent's starts, by which the driver recognizes stale connections."""
     try:
         last = int(path.read_text("ascii"))
     except (OSError, ValueError):

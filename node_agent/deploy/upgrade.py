@@ -43,11 +43,7 @@ class AgentUpgrader:
     """Installs a new version while the agent runs. ``report(kind, text)`` sends an event to the driver."""
 
     def __init__(
-        self,
-        identity: Identity,
-        dedicated: bool,
-        accounting: ProcessAccounting,
-        report: Callable[[str, str], None],
+        self, identity: Identity, dedicated: bool, accounting: ProcessAccounting, report: Callable[[str, str], None]
     ) -> None:
         self._identity, self._dedicated, self._accounting, self._report = identity, dedicated, accounting, report
         self._install_lock = asyncio.Lock()
@@ -81,7 +77,7 @@ class AgentUpgrader:
             raise DriverUnreachableError("The downloaded wheel does not have the expected SHA-256.")
         with tempfile.TemporaryDirectory() as directory:
             wheel = Path(directory, Path(request.wheel).name)
-            wheel.write_bytes(data)  # noqa: ASYNC240 - half a megabyte
+            wheel.write_bytes(data)  # noqa: ASYNC240 - the wheel is small
             flags = ["--stage", *(["--dedicated"] if self._dedicated else [])]
             command = [sys.executable, "-P", "-m", f"{__package__}.install", *flags, str(wheel)]
             # Register the process before yielding to the event loop. Otherwise the agent could kill it as an orphan, or

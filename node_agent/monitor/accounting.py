@@ -93,8 +93,7 @@ def select_oom_victim(
     """
     if sum(member.usage.memory for member in members) <= limit:
         return None
-    pss = {member.pid: get_pss(member.pid) for member in members}
-    sizes = {member.pid: pss[member.pid] or member.usage.memory for member in members}
+    sizes = {member.pid: get_pss(member.pid) or member.usage.memory for member in members}
     total = sum(sizes.values())
     if total <= limit:
         return None

@@ -144,6 +144,7 @@ def collect_node_info(
 
 
 def _run_workload(count: int) -> float:
+    """Exercise integer, float and list operations. The constants are those of a simple random number generator."""
     number, total, cells = 12345, 0.0, [0.0] * 64
     for index in range(count):
         number = (number * 1103515245 + 12345) & 0x7FFFFFFF

@@ -154,8 +154,8 @@ class ProcessExplorer:
         match command:
             case WatchProcesses(seconds=seconds):
                 self._watch_deadline = time.monotonic() + seconds
-            case OwnerCommand(request_id=number, pause=pause):
-                self._run_and_acknowledge(number, lambda: self._set_paused(pause))
+            case OwnerCommand(request_id=request_id, pause=pause):
+                self._run_and_acknowledge(request_id, lambda: self._set_paused(pause))
             case ThrottleTask() if self._resources.pid is None or self._resources.suspended:
                 error = "No tasks are running on this node, because its worker is suspended or stopped."
                 self._send(CommandAck(request_id=command.request_id, error=error))
@@ -163,13 +163,13 @@ class ProcessExplorer:
                 self._pending.append(command)
                 self._supervisor.send(ListTaskProcesses())
 
-    def _run_and_acknowledge(self, number: int, action: Callable[[], None]) -> None:
+    def _run_and_acknowledge(self, request_id: int, action: Callable[[], None]) -> None:
         error = ""
         try:
             action()
         except ComputeMeshError as exc:
             error = str(exc)
-        self._send(CommandAck(request_id=number, error=error))
+        self._send(CommandAck(request_id=request_id, error=error))
 
     def update(self, members: list[TrackedProcess]) -> None:
         """Report the processes if a client is watching. Called once per sample."""
@@ -227,7 +227,7 @@ class ProcessExplorer:
         pid = dict(self._resolve_task_pids()).get(key)
         if pid is None:
             raise ConfigurationError(f"Task {key} is no longer running on this node.")
-        if name:
+        if name:  # only migratable processes have a name
             if 0 < duty_cycle < 1:
                 raise ConfigurationError(
                     f"Task {key} is migratable and cannot be throttled. Pause or migrate it instead."

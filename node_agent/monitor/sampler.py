@@ -15,6 +15,7 @@ from computemesh.node_agent.monitor.accounting import ProcessAccounting, Tracked
 from computemesh.node_agent.monitor.activity import min_input_age
 from computemesh.node_agent.monitor.gpu import GpuMonitor
 from computemesh.node_agent.platforms.base import InputSource
+from computemesh.utils.errors import log_and_suppress
 
 SYSFS = Path("/sys")
 HWMON_SENSORS = ("class/hwmon/hwmon*/temp*_input", "class/hwmon/hwmon*/device/temp*_input")
@@ -108,10 +109,8 @@ def _max_plausible(temperatures: Iterable[float]) -> float | None:
 def _read_temperatures(root: Path, patterns: Iterable[str]) -> Iterator[float]:
     for pattern in patterns:
         for file in root.glob(pattern):
-            try:
-                yield int(file.read_text("ascii")) / 1000
-            except (OSError, ValueError):
-                continue  # the device may be powered down
+            if (millidegrees := _read_number(file)) is not None:  # the device may be powered down
+                yield millidegrees / 1000
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,11 +137,7 @@ class Sampler:
     """Takes samples. The first sample has no rates. `disk` is a directory on the file system to monitor."""
 
     def __init__(
-        self,
-        accounting: ProcessAccounting,
-        gpus: GpuMonitor,
-        sources: Sequence[InputSource],
-        disk: Path,
+        self, accounting: ProcessAccounting, gpus: GpuMonitor, sources: Sequence[InputSource], disk: Path
     ) -> None:
         self._accounting = accounting
         self._gpus = gpus
@@ -155,7 +150,7 @@ class Sampler:
         self._sequence = 0
         self.members: list[TrackedProcess] = []
         """The tracked processes as of the last sample."""
-        psutil.cpu_percent()
+        psutil.cpu_percent()  # the first call only sets the baseline
 
     def sample(self) -> Sample:
         """Take a sample."""
@@ -166,12 +161,11 @@ class Sampler:
         self._sequence += 1
         cpu = psutil.cpu_percent()
         after = self._previous = self._read_counters(now)
+        seconds = after.time - before.time if before else 0.0
         return Sample(
             time=time.time(),
             cpu=cpu,
-            cpu_mesh=cpu_percent(before.mesh_cpu, after.mesh_cpu, after.time - before.time, self._cores)
-            if before
-            else 0.0,
+            cpu_mesh=cpu_percent(before.mesh_cpu, after.mesh_cpu, seconds, self._cores) if before else 0.0,
             ram_free=int(psutil.virtual_memory().available),
             disk_free=slow.disk_free,
             disk_read=_rate(before, after, "disk_read"),
@@ -185,7 +179,7 @@ class Sampler:
             input_age=min_input_age(self._sources),
             users=slow.users,
             sequence=self._sequence,
-            seconds=after.time - before.time if before else 0.0,
+            seconds=seconds,
         )
 
     def _read_counters(self, now: float) -> _Counters:
@@ -201,10 +195,9 @@ class Sampler:
         )
 
     def _read_slow_metrics(self) -> _SlowMetrics:
-        try:
+        disk_free = None
+        with log_and_suppress(OSError):
             disk_free = psutil.disk_usage(str(self._disk)).free
-        except OSError:
-            disk_free = None
         users = tuple(sorted({user.name for user in psutil.users()}))
         return _SlowMetrics(disk_free, read_battery(SYSFS), read_max_temperature(SYSFS), users)
 

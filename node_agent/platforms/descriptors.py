@@ -77,12 +77,12 @@ def close_network_on_fork(get_sockets: Callable[[], Iterable[_HasFileno]]) -> No
     """
     if not hasattr(os, "register_at_fork"):
         return
-    loop = vars(asyncio.get_running_loop())
+    loop = vars(asyncio.get_running_loop())  # its selector and its wakeup socket (_csock) are private
     selectors = [loop["_selector"]]
 
     def disconnect_network() -> None:
         if not selectors:
-            return  # a grandchild, in which the numbers may have other owners
+            return  # in a grandchild, the descriptor numbers may belong to other files
         selector = selectors.pop()
         # The selector has the listeners, but it lacks idle connections.
         _disconnect(list(selector.get_map()))

@@ -25,7 +25,7 @@ def run_command(command: Sequence[str]) -> tuple[int, str]:
             list(command), capture_output=True, text=True, errors="replace", check=False, timeout=60
         )
     except FileNotFoundError:
-        return 127, f"{command[0]} is not installed"
+        return 127, f"{command[0]} is not installed"  # a shell's exit code for a missing command
     return result.returncode, (result.stdout + result.stderr).strip()
 
 
@@ -85,9 +85,8 @@ def get_status(definition: ServiceDefinition, execute: CommandRunner = run_comma
     installed = definition.file.exists() if definition.file is not None else code == 0
     if not installed:
         return "not installed"
-    return (
-        "running" if code == 0 else f"installed, not running ({output.splitlines()[0] if output else f'code {code}'})"
-    )
+    detail = output.splitlines()[0] if output else f"code {code}"
+    return "running" if code == 0 else f"installed, not running ({detail})"
 
 
 def get_service(home: Path, *, system: bool) -> tuple[ServiceConfig, ServiceDefinition]:

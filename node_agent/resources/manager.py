@@ -35,6 +35,7 @@ from computemesh.utils.errors import log_and_suppress
 logger = logging.getLogger(__name__)
 
 MIN_FREE_DISK = 50_000_000
+AFFINITY_PASSES = 2  # the second pass catches processes that were forked during the first
 THREADED_LIBRARIES = ("OMP", "OPENBLAS", "MKL", "BLIS", "NUMEXPR")
 THREAD_VARIABLES = (*(f"{library}_NUM_THREADS" for library in THREADED_LIBRARIES), "VECLIB_MAXIMUM_THREADS")
 
@@ -57,7 +58,10 @@ def make_environment(node: str, allocation: Allocation) -> dict[str, str]:
 
 
 class ExternalProcesses:
-    """Process trees that share a command's limits and lifetime but do not descend from it. The default is none."""
+    """Process trees that share a command's limits and lifetime but do not descend from it.
+
+    The subclass `MigrationIntegration` provides the migratable tasks. This base class has no trees.
+    """
 
     def get_roots(self) -> dict[str, int]:
         """Return the root PID of each tree, by the name of its scratch directory."""
@@ -81,22 +85,18 @@ class ExternalProcesses:
 
 
 class ResourceManager:
-    """Runs one command at a time within an allocation.
+    """Runs one command at a time, normally the Dask worker, within an allocation.
 
     Call `prepare` and then `run` for each command. Call `enforce` periodically, and run `enforce_disk_limit` as a task.
 
     Parameters
     ----------
-    node
-        Name of the node.
     cgroup_name
         Name of the cgroup to create. It must end in the agent's PID, by which stale cgroups are recognized.
     sandbox, allocation
         Isolation and limits. Two managers must not share a sandbox's work directory.
     dedicated
         Whether the machine has no interactive user, so that the command needs no idle priority.
-    accounting
-        Records the resource usage of the process tree.
     report
         Receives an event when a process is killed for exceeding a limit.
     """
@@ -194,7 +194,7 @@ class ResourceManager:
                 self._cgroup.add(process.pid)
             self._start_throttle(process.pid)
             confinement = None if self.sandbox.layer is Layer.OFF else self.sandbox.confinement
-            parent_pid = 1 if bubblewrap else os.getpid()
+            parent_pid = 1 if bubblewrap else os.getpid()  # bubblewrap's init process is PID 1 in the sandbox
             config = launcher.LaunchConfig(parent_pid, lowers_priority(), self.dedicated, confinement)
             cast(asyncio.StreamWriter, process.stdin).write(msgspec.json.encode(config) + b"\n")
             communication = asyncio.gather(communicate(process), return_exceptions=True)
@@ -229,7 +229,7 @@ class ResourceManager:
             self._accounting.track(self._process.pid)
         finally:
             self.starting = False
-        self._affinity_passes = 2
+        self._affinity_passes = AFFINITY_PASSES
         return self._process
 
     def adopt(self, pid: int, join_cgroup: bool) -> None:
@@ -307,8 +307,7 @@ class ResourceManager:
             is_task = largest.pid == largest.usage.group and largest.pid != root  # each task leads a process group
             self._kill_consumer("memory", used, self.allocation.memory, largest.pid if is_task else root)
         if owner_present != self._owner_present:
-            # The second pass catches processes that were forked during the first.
-            self._owner_present, self._affinity_passes = owner_present, 2
+            self._owner_present, self._affinity_passes = owner_present, AFFINITY_PASSES
         if self._affinity_passes:
             self._affinity_passes -= 1
             for pid in (root, *self.external.get_roots().values()):
@@ -331,6 +330,7 @@ class ResourceManager:
             await asyncio.sleep(max(1.0, 20 * (time.monotonic() - start)))
 
     def _find_task(self, directory: str, root: int) -> int | None:
+        """Return the host PID of the task that owns ``tasks/SANDBOX_PID`` or, if migratable, ``tasks/NAME``."""
         parent, _, name = directory.partition("/")
         if parent != "tasks":
             return None

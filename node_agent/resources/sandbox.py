@@ -58,7 +58,7 @@ def select_sandbox(
     probe, support
         Replace the probe and the feature detection. A probe returns an error message, or ``""`` on success.
     migratable_tasks
-        The migration helper's directory for this user, if it has one.
+        The migration service's directory for this user, if it has one.
 
     Raises
     ------

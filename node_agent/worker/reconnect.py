@@ -71,7 +71,7 @@ class DetachedTasks:
         """
         if not (attempts := _find_detachable(worker)) or not await _is_any_needed(worker, list(attempts)):
             return False
-        attempts = _find_detachable(worker)
+        attempts = _find_detachable(worker)  # tasks may have started or finished during the query
         dask_compat.stop_networking(worker)
         # A task that has just started must still read its inputs.
         await asyncio.sleep(0)
@@ -138,7 +138,7 @@ def _find_detachable(worker: Worker) -> dict[Key, DetachedAttempt]:
     state, shuffles = worker.state, worker.extensions.get("shuffle")
     if worker.status is not Status.running or state.long_running or state.actors:
         return {}
-    if shuffles is not None and shuffles.heartbeat():
+    if shuffles is not None and shuffles.heartbeat():  # nonempty while a shuffle is active
         return {}
     if any(ts.run_spec is not None and ts.run_spec.is_coro for ts in state.executing):
         return {}
@@ -179,8 +179,8 @@ def _update_run_id(worker: Worker, key: Key, attempt: DetachedAttempt) -> None:
     """Label the attempt's output with its new run ID and role, so that a duplicate's output is not shown twice."""
     ts = worker.state.tasks[key]
     executor = cast(ProcessExecutor | None, worker.executors.get(EXECUTOR_NAME))
-    if executor is not None and (run := executor.running.get(cast(str, key))) is not None:
-        run.run_id, run.is_duplicate = ts.run_id, bool((ts.annotations or {}).get(DUPLICATE_ANNOTATION))
+    if executor is not None and (running := executor.running.get(key)) is not None:
+        running.run_id, running.is_duplicate = ts.run_id, bool((ts.annotations or {}).get(DUPLICATE_ANNOTATION))
     if isinstance(logs := worker.plugins.get(TaskLogPlugin.name), TaskLogPlugin):
         logs.reattach(key, attempt.run_id, ts.run_id)
 

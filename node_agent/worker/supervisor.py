@@ -230,7 +230,7 @@ class WorkerSupervisor:
             host=self.host,
             nthreads=allocation.cpu.threads,
             memory_limit=allocation.memory,
-            max_spill=sandbox.limits.disk // 2 if sandboxed else 0,
+            max_spill=sandbox.limits.disk // 2 if sandboxed else 0,  # leaves half for the tasks' files
             local_directory=sandbox.local_directory,
             identity_directory=str(self._identity.directory),
             credentials=self._read_credentials(),

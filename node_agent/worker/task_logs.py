@@ -143,7 +143,7 @@ class TaskLogPlugin(WorkerPlugin):
         tail.chunks, tail.size = [text], len(text)
 
     async def get_log(self, key: Key, run: int) -> dict[str, str]:
-        """Return the tail of an attempt's output, or an empty dict if it was evicted."""
+        """Return the output tail of the attempt with Dask's run ID `run`, or an empty dict if it was evicted."""
         tail = self._tails.get((key, run))
         return {} if tail is None else {"text": tail.text()}
 

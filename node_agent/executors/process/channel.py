@@ -47,7 +47,7 @@ HOME_DIR, TMP_DIR = "home", "tmp"
 COMMIT_DELAY = 1.0
 """Seconds after which a forwarded frame is assumed to have left this node."""
 
-_HEADER = struct.Struct("!BI")
+_HEADER = struct.Struct("!BI")  # frame kind, number of parts
 _OFFSET = struct.Struct("!Q")
 _MAX_PARTS = 1_000_000
 
@@ -249,7 +249,7 @@ class WorkerFileChannel:
     def recv_into(self, view: memoryview) -> int:
         """Read data from the task process, blocking until some is available. Return 0 at the end of the stream."""
         while True:
-            exited = self._has_exited()
+            exited = self._has_exited()  # check before reading, so that the last output is not missed
             if count := os.preadv(self._outbox, [view], self.offset):
                 self.offset += count
                 return count
@@ -284,7 +284,7 @@ class WorkerFileChannel:
         _notify(self._inbox_fifo)
 
     def mark_forwarded(self) -> None:
-        """Record that all frames read so far were forwarded. A call after `COMMIT_DELAY` commits their offset."""
+        """Record that all frames read so far were forwarded. The saved offset lags by at least `COMMIT_DELAY`."""
         now = time.monotonic()
         if now - self._last_commit >= COMMIT_DELAY:
             os.pwrite(self._offset_file, _OFFSET.pack(self._pending_offset), 0)

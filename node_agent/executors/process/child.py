@@ -103,7 +103,7 @@ class ProcessCheckpointBackend:
         self._client.send(FrameKind.PROGRESS, [json.dumps(text).encode()])
 
 
-def run_task(run_spec: Task, data: Mapping[Key, object], delay: float) -> dict[str, Any]:
+def run_task(run_spec: Task, data: Mapping[Key, object], clock_offset: float) -> dict[str, Any]:
     """Run a Dask task and return Dask's ``task-finished`` or ``task-erred`` message.
 
     The message contains an exception only in serialized form. Only the client unpickles it, so an exception that
@@ -116,7 +116,7 @@ def run_task(run_spec: Task, data: Mapping[Key, object], delay: float) -> dict[s
 
     # Nested computations run locally, because this process has no scheduler connection.
     with dask.config.set(scheduler="threads"):
-        message = execute_task(run_spec, data, delay)
+        message = execute_task(run_spec, data, clock_offset)
     exception = message.pop("actual_exception", None)
     message.pop("type", None)
     if isinstance(exception, Reschedule):
@@ -201,7 +201,7 @@ def serve(channel: ByteStream) -> None:
             computemesh.security.delegation.DelegatedCredentials,
         )
 
-    signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
+    signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})  # inherited, so the receiver never gets SIGINT
     threading.Thread(
         target=_receive_frames, args=(channel, tasks, responses, checkpoints), name="computemesh-receiver", daemon=True
     ).start()

@@ -24,6 +24,7 @@ from distributed.worker_state_machine import SecedeEvent
 
 from computemesh import config
 from computemesh.exceptions import ComputeMeshError, TaskDiedError, TaskInterruptedError
+from computemesh.models.task_annotations import OPTIONS_ANNOTATION
 from computemesh.models.task_options import parse_task_options
 from computemesh.models.usage import USAGE_TOPIC, AttemptUsage, encode_usage
 from computemesh.node_agent.checkpoints.plugin import CheckpointExtension
@@ -82,7 +83,7 @@ MAX_PROCESSES = 256
 """Exceeds the number of slots, because a seceded task still needs a process and a reader thread."""
 MAX_PENDING_MESSAGES = 1000
 """Output messages per task that can wait for the event loop before the task blocks."""
-MAX_SEND_ATTEMPTS = 3
+MAX_SEND_FAILURES = 3
 """A task fails after this many processes died while receiving it."""
 RESTORE_POLL_INTERVAL = 0.5
 """Seconds between checks for a stop request while a snapshot is being restored."""
@@ -254,7 +255,7 @@ class ProcessExecutor(Executor):
         `args` are the task specification, its dependencies and the offset to the scheduler's clock. `fn` is Dask's
         task runner. It is ignored, because the task process calls `run_task` instead.
         """
-        run_spec, data, delay = args
+        run_spec, data, clock_offset = args
         key = run_spec.key
         attempt = TaskAttempt(
             key,
@@ -266,7 +267,7 @@ class ProcessExecutor(Executor):
         task = self.worker.state.tasks.get(key)
         attempt.run_id = task.run_id if task is not None else -1
         self.running[key] = attempt
-        return self._threads.submit(self._execute, attempt, run_spec, data, delay)
+        return self._threads.submit(self._execute, attempt, run_spec, data, clock_offset)
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         """Kill all task processes."""
@@ -323,25 +324,19 @@ class ProcessExecutor(Executor):
         return get_event_loop(self.worker)
 
     def _get_timeout(self, key: Key) -> float | None:
-        options = self._get_annotation(key, "mesh")
+        options = self._get_annotation(key, OPTIONS_ANNOTATION)
         timeout = options.get("timeout") if isinstance(options, Mapping) else None
         return parse_task_options({"timeout": timeout}).timeout or None
 
     def _read_migration_options(self, attempt: TaskAttempt) -> None:
-        options, adopted = (
-            self._get_annotation(attempt.key, "mesh"),
-            self._get_annotation(attempt.key, ADOPT_ANNOTATION),
-        )
+        options = self._get_annotation(attempt.key, OPTIONS_ANNOTATION)
+        adopted = self._get_annotation(attempt.key, ADOPT_ANNOTATION)
         if isinstance(adopted, Mapping):
             attempt.adopted_process, attempt.previous_runtime = str(adopted["name"]), float(adopted["runtime"])
-        attempt.migratable = bool(attempt.adopted_process) or (
-            isinstance(options, Mapping) and bool(options.get("migrate"))
-        )
-        attempt.has_snapshot = (
-            bool(self._get_annotation(attempt.key, HAS_SNAPSHOT_ANNOTATION))
-            and not attempt.adopted_process
-            and not attempt.is_duplicate
-        )
+        requested = isinstance(options, Mapping) and options.get("migrate")
+        attempt.migratable = bool(attempt.adopted_process or requested)
+        if not attempt.adopted_process and not attempt.is_duplicate:
+            attempt.has_snapshot = bool(self._get_annotation(attempt.key, HAS_SNAPSHOT_ANNOTATION))
         if attempt.migratable:
             attempt.reuse_group = ""
 
@@ -357,7 +352,7 @@ class ProcessExecutor(Executor):
         self._loop.call_soon_threadsafe(self._loop.call_later, seconds, callback, *arguments)
 
     def _expire_reusable(self) -> None:
-        self._reusable.expire(time.monotonic() - REUSE_TIMEOUT + 0.01)
+        self._reusable.expire(time.monotonic() - REUSE_TIMEOUT + 0.01)  # the timer may fire slightly early
 
     def _handle_timeout(self, attempt: TaskAttempt) -> None:
         if self.running.get(attempt.key) is attempt:
@@ -366,15 +361,17 @@ class ProcessExecutor(Executor):
     # The methods below run in the task's thread, except for _forward_message.
 
     def _execute(
-        self, attempt: TaskAttempt, run_spec: Task, data: Mapping[Key, object], delay: float
+        self, attempt: TaskAttempt, run_spec: Task, data: Mapping[Key, object], clock_offset: float
     ) -> dict[str, Any]:
-        start = steady_time() + delay
+        start = steady_time() + clock_offset
         try:
             try:
                 # Send sys.path with every task, because uploads and environments extend it.
                 path = translate_sys_path(sys.path, self.worker.local_directory) if attempt.migratable else sys.path
                 header = json.dumps({"path": path, "reusable": bool(attempt.reuse_group)}).encode()
-                parts = [header, *pack((run_task, (run_spec, data, delay)))] if not attempt.adopted_process else []
+                parts = (
+                    [header, *pack((run_task, (run_spec, data, clock_offset)))] if not attempt.adopted_process else []
+                )
             except Exception as error:  # pickling runs user code
                 return self._fail(
                     TaskDiedError(f"The task could not be serialized: {type(error).__name__}: {error}"), start
@@ -390,7 +387,7 @@ class ProcessExecutor(Executor):
                 del self.running[attempt.key]
 
     def _run_in_process(self, attempt: TaskAttempt, parts: list[Buffer]) -> tuple[ProcessOutcome, Any]:
-        for _ in range(MAX_SEND_ATTEMPTS):
+        for _ in range(MAX_SEND_FAILURES):
             try:
                 process = self._acquire_process(attempt)
             except ProcessUnavailableError as error:
@@ -409,9 +406,8 @@ class ProcessExecutor(Executor):
                     return NeverStarted(), None
                 dispatched_at = time.monotonic()
                 if attempt.timeout is not None:
-                    self._call_later(
-                        max(0.0, attempt.timeout - attempt.previous_runtime), self._handle_timeout, attempt
-                    )
+                    remaining = max(0.0, attempt.timeout - attempt.previous_runtime)
+                    self._call_later(remaining, self._handle_timeout, attempt)
                 if isinstance(process, MigratableProcess):
                     self._report_process(attempt, process.name)
                 return self._read_frames(attempt, process, dispatched_at)
@@ -425,7 +421,7 @@ class ProcessExecutor(Executor):
                     process.kill()
                     process.channel.close()
         raise TaskDiedError(
-            f"Cannot start the task on {self.node}: {MAX_SEND_ATTEMPTS} processes died while receiving it. "
+            f"Cannot start the task on {self.node}: {MAX_SEND_FAILURES} processes died while receiving it. "
             "The node may not have enough memory for the task's arguments."
         )
 
@@ -522,18 +518,10 @@ class ProcessExecutor(Executor):
         return str(Path(self._confinement.tasks, str(process.pid)))
 
     def _record_usage(self, attempt: TaskAttempt, cpu: float, peak: int, dispatched_at: float) -> None:
-        seconds = time.monotonic() - attempt.start_time
-        # A migration resets the process's CPU clock, which can make the difference negative.
-        self.usage.add(
-            ProcessUsage(
-                attempt.key,
-                attempt.run_id,
-                max(0.0, cpu),
-                max(peak, attempt.peak_memory),
-                seconds,
-                dispatched_at - attempt.start_time,
-            )
-        )
+        runtime, dispatch_time = time.monotonic() - attempt.start_time, dispatched_at - attempt.start_time
+        # A migration resets the process's CPU clock, which can make `cpu` negative.
+        cpu, peak = max(0.0, cpu), max(peak, attempt.peak_memory)
+        self.usage.add(ProcessUsage(attempt.key, attempt.run_id, cpu, peak, runtime, dispatch_time))
 
     def _forward_message(
         self, attempt: TaskAttempt, packed: bytes, position: tuple[str, int] | None, pending: threading.BoundedSemaphore
@@ -564,6 +552,7 @@ class ProcessExecutor(Executor):
         elif message.pop("reschedule", False):
             return self._reschedule(start)
         else:
+            # Dask requires this field. The client still gets the task's own exception, which stays serialized.
             message["actual_exception"] = TaskDiedError(message["exception_text"])
             self.counts["failed"] += 1
         return message

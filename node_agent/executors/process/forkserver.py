@@ -43,7 +43,7 @@ def main() -> None:
     # Request SIGCONT instead of SIGKILL, so that even a suspended server cleans up after the worker dies.
     die_with_parent(int(sys.argv[2]), signal.SIGCONT)
     become_subreaper()
-    os.dup2(2, 1)
+    os.dup2(2, 1)  # redirect stdout to stderr
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     preload(get_preload_modules())
     get_deferred_modules()  # fill the cache before forking
@@ -56,7 +56,7 @@ def _serve(control: socket.socket, confinement: Confinement | None) -> None:
     wakeup_read, wakeup_write = os.pipe()
     os.set_blocking(wakeup_read, False)
     os.set_blocking(wakeup_write, False)
-    signal.signal(signal.SIGCHLD, lambda *_: None)
+    signal.signal(signal.SIGCHLD, lambda *_: None)  # only handled signals reach the wakeup pipe
     signal.signal(signal.SIGCONT, lambda *_: None)  # the parent death signal
     worker_pid = os.getppid()
     signal.set_wakeup_fd(wakeup_write, warn_on_full_buffer=False)
@@ -81,14 +81,9 @@ def _serve(control: socket.socket, confinement: Confinement | None) -> None:
                 preload(get_deferred_modules())
             else:
                 children.add(_fork(control, descriptors[0], (wakeup_read, wakeup_write), confinement))
-    _kill_descendants(children)
-
-
-def _kill_descendants(children: set[int]) -> None:
-    """Kill all task processes and their descendants, including those that left the process group."""
     for pid in children:
         signal_group(pid, signal.SIGKILL)
-    kill_children(CLEANUP_TIMEOUT)
+    kill_children(CLEANUP_TIMEOUT)  # includes descendants that left their process group
 
 
 def _fork(control: socket.socket, channel: int, pipe: tuple[int, int], confinement: Confinement | None) -> int:
@@ -104,7 +99,7 @@ def _fork(control: socket.socket, channel: int, pipe: tuple[int, int], confineme
         _run_child(parent, socket.socket(fileno=channel), confinement)
     os.close(channel)
     with contextlib.suppress(OSError):
-        os.setpgid(pid, pid)
+        os.setpgid(pid, pid)  # the child does this too, because either process may run first
     return pid
 
 
@@ -149,11 +144,7 @@ def _reap(control: socket.socket, children: set[int], confinement: Confinement |
         signal_group(pid, signal.SIGKILL)
         if confinement is not None:
             shutil.rmtree(Path(confinement.tasks, str(pid)), ignore_errors=True)
-        report = {
-            "pid": pid,
-            "code": os.waitstatus_to_exitcode(status),
-            "cpu": usage.ru_utime + usage.ru_stime,
-        }
+        report = {"pid": pid, "code": os.waitstatus_to_exitcode(status), "cpu": usage.ru_utime + usage.ru_stime}
         with contextlib.suppress(OSError):  # the main loop detects a closed socket
             control.sendall(json.dumps(report).encode() + b"\n")
     for pid in list_children(os.getpid()):

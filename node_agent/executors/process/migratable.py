@@ -30,7 +30,7 @@ SendToAgent = Callable[[Message], None]
 def expose_uploads(directory: Path) -> None:
     """Make the uploads in the worker's local `directory` visible to containers, at the same path on every node."""
     directory.chmod(0o755)  # the parent directory keeps other users out
-    root = directory.parents[1]
+    root = directory.parents[1]  # containers mount this at WORKER_MOUNT
     (root / UPLOADS).unlink(missing_ok=True)
     (root / UPLOADS).symlink_to(directory.relative_to(root))
 
@@ -164,13 +164,10 @@ class MigratableProcessClient:
     def handle_message(self, message: ProcessStarted | ProcessExited) -> None:
         """Handle a process status message from the agent."""
         if isinstance(message, ProcessStarted):
-            process = self._processes.get(message.name)
-            if process is not None:
+            if process := self._processes.get(message.name):
                 process.started.set()
-        else:
-            process = self._processes.pop(message.name, None)
-            if process is not None:
-                process.set_exited(message.code, message.cpu, message.text)
+        elif process := self._processes.pop(message.name, None):
+            process.set_exited(message.code, message.cpu, message.text)
 
     def _register(self, name: str) -> MigratableProcess:
         process = self._processes[name] = MigratableProcess(name, self._send_to_agent)

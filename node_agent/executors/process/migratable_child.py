@@ -25,7 +25,7 @@ def main() -> None:
         os.setpgid(0, 0)
     os.chdir(directory / HOME_DIR)
     os.environ["TMPDIR"] = str(directory / TMP_DIR)
-    tempfile.tempdir = None
+    tempfile.tempdir = None  # makes tempfile read TMPDIR again
     preload(get_preload_modules())
     serve(TaskFileChannel(directory))
     for stream in (sys.stdout, sys.stderr):

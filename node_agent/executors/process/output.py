@@ -29,7 +29,7 @@ class LogTail:
         """Append `text`."""
         self.chunks.append(text)
         self.size += len(text)
-        if self.size > 2 * MAX_LOG_CHARACTERS:
+        if self.size > 2 * MAX_LOG_CHARACTERS:  # the slack avoids a copy on every write
             self.truncate()
 
     def truncate(self) -> None:

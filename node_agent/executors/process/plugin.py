@@ -28,7 +28,7 @@ logger = logging.getLogger("computemesh.node_agent")
 
 
 DEFAULT_OPTIONS = {"migrate": True}
-MIN_RUNTIME = 5.0
+MIN_MIGRATABLE_RUNTIME = 5.0
 """Seconds. Shorter tasks are cheaper to restart, because a migratable process takes 1 to 2 seconds to start."""
 MAX_PREFIXES = 10_000
 RUNNING_STATES = frozenset({"executing", "long-running", "cancelled", "resumed"})
@@ -66,8 +66,8 @@ class MigrationDefaults:
         wrap_execute(worker, execute_with_defaults)
 
     def is_long_running(self, prefix: str) -> bool:
-        """Return whether tasks with this prefix take at least `MIN_RUNTIME`. Unknown prefixes count as long."""
-        return self._runtimes.get(prefix, MIN_RUNTIME) >= MIN_RUNTIME
+        """Return whether tasks with this prefix are worth migrating. Unknown prefixes count as long."""
+        return self._runtimes.get(prefix, MIN_MIGRATABLE_RUNTIME) >= MIN_MIGRATABLE_RUNTIME
 
     def record_runtime(self, prefix: str, seconds: float) -> None:
         """Update the average runtime of a task prefix."""

@@ -132,7 +132,7 @@ class WarmPool:
         return process
 
     def preload_deferred(self) -> None:
-        """Make the fork server import the deferred modules for future processes."""
+        """Make the fork server import the expensive modules of `preload.DEFERRED_GROUP` for future processes."""
         if not self._preload_deferred:
             self._preload_deferred = True
             self._wake()
@@ -196,13 +196,8 @@ class WarmPool:
     def _run_fork_server(self) -> bool:
         """Run a fork server until it exits or the pool closes. Return whether it forked any process."""
         control, child_end = map(close_on_fork, socket.socketpair())
-        command = [
-            sys.executable,
-            "-m",
-            "computemesh.node_agent.executors.process.forkserver",
-            str(child_end.fileno()),
-            str(os.getpid()),
-        ]
+        module = "computemesh.node_agent.executors.process.forkserver"
+        command = [sys.executable, "-m", module, str(child_end.fileno()), str(os.getpid())]
         if self._confinement is not None:
             command.append(msgspec.json.encode(self._confinement).decode())
         server = subprocess.Popen(command, stdin=subprocess.DEVNULL, pass_fds=[child_end.fileno()])

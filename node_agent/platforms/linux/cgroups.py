@@ -20,8 +20,9 @@ from computemesh.utils.errors import log_and_suppress
 
 CGROUP_ROOT = Path("/sys/fs/cgroup")
 PROC_CGROUP = Path("/proc/self/cgroup")
-QUOTA_PERIOD = 0.05
-"""Seconds. Short enough that a throttled worker still responds to the scheduler promptly."""
+QUOTA_PERIOD_US = 50_000
+"""Microseconds. Short enough that a throttled worker still responds to the scheduler promptly."""
+MIN_QUOTA_US = 1000  # the kernel rejects less
 DEDICATED_WEIGHT = 50
 """Weight on dedicated nodes, relative to the default of 100. Other nodes use the minimum."""
 CONTROLLERS = ("cpu", "memory", "io", "pids")
@@ -109,7 +110,7 @@ class Cgroup:
         for directory in self.directories:
             with contextlib.suppress(OSError):
                 for pid in (directory / "cgroup.procs").read_text("ascii").split():
-                    with contextlib.suppress(OSError):
+                    with log_and_suppress(OSError), contextlib.suppress(ProcessLookupError):
                         os.kill(int(pid), KILL)
         self.remove()
 
@@ -171,7 +172,7 @@ def find_parent_cgroups(root: Path, proc_file: Path, problems: list[str]) -> lis
     for line in lines:
         hierarchy, controllers, path = line.split(":", 2)
         relative = path.lstrip("/")
-        if hierarchy == "0" and not controllers:
+        if hierarchy == "0" and not controllers:  # the entry for cgroup v2
             for mount_point in (root, root / "unified"):
                 directory = mount_point / relative
                 with contextlib.suppress(OSError):
@@ -184,16 +185,13 @@ def find_parent_cgroups(root: Path, proc_file: Path, problems: list[str]) -> lis
             else:
                 problems.append("version 2: not mounted")
             continue
-        names = {"io" if name == "blkio" else name for name in controllers.split(",")}
-        for mount in (controllers, *controllers.split(",")):
-            # In a container, the path is the host's, but only the container's subtree is mounted.
-            for directory in (root / mount / relative, root / mount):
-                if names & set(CONTROLLERS) and (directory / "cgroup.procs").exists():
-                    parents.append(ParentCgroup(directory, 1, frozenset(names & set(CONTROLLERS))))
-                    break
-            else:
-                continue
-            break
+        names = frozenset("io" if name == "blkio" else name for name in controllers.split(",")) & set(CONTROLLERS)
+        mounts = (controllers, *controllers.split(","))
+        # In a container, the path is the host's, but only the container's subtree is mounted.
+        for directory in (root / mount / subpath for mount in mounts for subpath in (relative, "")):
+            if names and (directory / "cgroup.procs").exists():
+                parents.append(ParentCgroup(directory, 1, names))
+                break
     return parents
 
 
@@ -213,15 +211,12 @@ def _create_v2(name: str, limits: CgroupLimits, candidates: Iterable[ParentCgrou
                 with log_and_suppress(OSError):  # the io controller is optional
                     _write(directory, "io.weight", f"default {weight}")
             if limits.quota is not None:
-                period = int(QUOTA_PERIOD * 1e6)
-                _write(directory, "cpu.max", f"{max(1000, round(limits.quota * period))} {period}")
+                quota = max(MIN_QUOTA_US, round(limits.quota * QUOTA_PERIOD_US))
+                _write(directory, "cpu.max", f"{quota} {QUOTA_PERIOD_US}")
         except OSError:
             _try_remove(directory)
             raise
-        for file, text in (
-            ("memory.high", str(limits.memory)),
-            ("pids.max", str(limits.processes)),
-        ):
+        for file, text in (("memory.high", str(limits.memory)), ("pids.max", str(limits.processes))):
             with log_and_suppress(OSError):  # these controllers are optional
                 _write(directory, file, text)
         return Cgroup((directory,), limits.quota is not None)
@@ -266,14 +261,14 @@ def _create_v1(name: str, limits: CgroupLimits, candidates: Iterable[ParentCgrou
             if "cpu" in parent.controllers:
                 # Set the shares first, because the kernel rejects the write for an idle cgroup.
                 if limits.lower_priority:
-                    _write(directory, "cpu.shares", "512" if limits.dedicated else "2")
+                    _write(directory, "cpu.shares", "512" if limits.dedicated else "2")  # default 1024, minimum 2
                 if limits.lower_priority and not limits.dedicated:
                     with log_and_suppress(OSError):  # needs Linux 5.15
                         _write(directory, "cpu.idle", "1")
                 if limits.quota is not None:
-                    period = int(QUOTA_PERIOD * 1e6)
-                    _write(directory, "cpu.cfs_period_us", str(period))
-                    _write(directory, "cpu.cfs_quota_us", str(max(1000, round(limits.quota * period))))
+                    quota = max(MIN_QUOTA_US, round(limits.quota * QUOTA_PERIOD_US))
+                    _write(directory, "cpu.cfs_period_us", str(QUOTA_PERIOD_US))
+                    _write(directory, "cpu.cfs_quota_us", str(quota))
                     has_quota = True
             optional = {"memory.soft_limit_in_bytes": str(limits.memory), "pids.max": str(limits.processes)}
             if limits.lower_priority:
@@ -288,7 +283,7 @@ def _create_v1(name: str, limits: CgroupLimits, candidates: Iterable[ParentCgrou
                 raise
             continue
         directories.append(directory)
-        if len(directories) == 1 and "cpu" not in parent.controllers:
+        if len(directories) == 1 and "cpu" not in parent.controllers:  # cpu sorts first, so it is missing
             _try_remove(directory)
             return None
     return Cgroup(tuple(directories), has_quota) if directories else None

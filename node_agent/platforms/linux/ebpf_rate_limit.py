@@ -17,8 +17,8 @@ from collections.abc import Sequence
 from pathlib import Path
 
 SYS_BPF = {"x86_64": 321, "aarch64": 280}
-MAP_CREATE, MAP_UPDATE, PROG_LOAD, PROG_ATTACH = 0, 2, 5, 8
-ARRAY, CGROUP_SKB = 2, 8
+MAP_CREATE, MAP_UPDATE, PROG_LOAD, PROG_ATTACH = 0, 2, 5, 8  # commands of bpf(2)
+ARRAY, CGROUP_SKB = 2, 8  # map type, program type
 INGRESS, EGRESS = 0, 1
 """Attach types ``BPF_CGROUP_INET_INGRESS`` and ``BPF_CGROUP_INET_EGRESS``."""
 ALLOW_MULTI = 2
@@ -42,7 +42,7 @@ MAP_LOOKUP, KTIME_GET_NS = 1, 5
 """Kernel helpers ``bpf_map_lookup_elem`` and ``bpf_ktime_get_ns``."""
 LENGTH, INTERFACE = 0, 40
 """Offsets in ``struct __sk_buff``."""
-LOOPBACK = 1
+LOOPBACK = 1  # interface index
 
 Instruction = tuple[int, int, int, int | str, int]
 """Opcode, destination register, source register, offset or jump label, and immediate value."""
@@ -52,13 +52,13 @@ def build_program(state: int, direction: int) -> bytes:
     """Return the bytecode. `state` is the file descriptor of the map that holds `STATE`."""
     soft_verdict, hard_verdict = (PASS | CONGESTION, DROP | CONGESTION) if direction == EGRESS else (PASS, DROP)
     lines: list[Instruction | str] = [
-        (MOVE, 6, 1, 0, 0),
+        (MOVE, 6, 1, 0, 0),  # r6: pointer to the packet
         (LOAD_32, 2, 6, INTERFACE, 0),
         (IF_EQUAL_CONSTANT, 2, 0, "pass", LOOPBACK),
         # r8: pointer to the state
-        (STORE_32_CONSTANT, 10, 0, -4, 0),
+        (STORE_32_CONSTANT, 10, 0, -4, 0),  # put the map key, 0, on the stack (r10)
         (LOAD_MAP, 1, 1, 0, state),
-        (0, 0, 0, 0, 0),
+        (0, 0, 0, 0, 0),  # LOAD_MAP takes two instruction slots
         (MOVE, 2, 10, 0, 0),
         (ADD_CONSTANT, 2, 0, 0, -4),
         (CALL, 0, 0, 0, MAP_LOOKUP),
@@ -69,7 +69,7 @@ def build_program(state: int, direction: int) -> bytes:
         (LOAD_64, 3, 8, 8, 0),
         (IF_EQUAL_CONSTANT, 3, 0, "pass", 0),
         (MULTIPLY, 7, 3, 0, 0),
-        (SHIFT_RIGHT, 7, 0, 0, 10),
+        (SHIFT_RIGHT, 7, 0, 0, 10),  # divide by 1024
         # r9: current time, r1: virtual clock
         (CALL, 0, 0, 0, KTIME_GET_NS),
         (MOVE, 9, 0, 0, 0),
@@ -79,11 +79,11 @@ def build_program(state: int, direction: int) -> bytes:
         (STORE_64, 8, 9, 0, 0),
         (JUMP, 0, 0, "pass", 0),
         "ahead",
-        (SUBTRACT, 1, 9, 0, 0),
-        (LOAD_64, 2, 8, 24, 0),
+        (SUBTRACT, 1, 9, 0, 0),  # r1: lead of the virtual clock
+        (LOAD_64, 2, 8, 24, 0),  # the hard limit in STATE
         (IF_GREATER, 1, 2, "hard_limit", 0),
         (ADD_TO_MEMORY, 8, 7, 0, 0),
-        (LOAD_64, 2, 8, 16, 0),
+        (LOAD_64, 2, 8, 16, 0),  # the soft limit in STATE
         (IF_GREATER, 1, 2, "soft_limit", 0),
         "pass",
         (SET, 0, 0, 0, PASS),
@@ -118,7 +118,7 @@ def pack_state(rate: float) -> bytes:
     """Return the initial state for `rate` bits per second. Infinity disables the limit."""
     if rate == float("inf"):
         return STATE.pack(0, 0, 0, 0)
-    per_byte = 8e9 / rate
+    per_byte = 8e9 / rate  # nanoseconds
     burst = max(BURST_SECONDS * 1e9, BURST_BYTES * per_byte)
     return STATE.pack(0, max(1, round(1024 * per_byte)), round(burst / 4), round(burst))
 
@@ -127,7 +127,7 @@ class EbpfRateLimiter:
     """Attaches the program to a cgroup. Raises `OSError` without the privileges or kernel support."""
 
     def __init__(self, group: Path, rate: float) -> None:
-        self._state = _bpf(MAP_CREATE, struct.pack("<IIII", ARRAY, 4, STATE.size, 1))
+        self._state = _bpf(MAP_CREATE, struct.pack("<IIII", ARRAY, 4, STATE.size, 1))  # one entry with a 4-byte key
         try:
             self.set_rate(rate)
             cgroup_fd = os.open(group, os.O_RDONLY | os.O_DIRECTORY)
@@ -170,7 +170,7 @@ def _bpf(command: int, attributes: bytes) -> int:
     number = SYS_BPF.get(platform.machine())
     if number is None:
         raise OSError(f"eBPF rate limits are not supported on {platform.machine()}")
-    # The kernel accepts a zero-padded bpf_attr.
+    # `attributes` holds the command's leading fields of union bpf_attr (linux/bpf.h). The rest must be zero.
     buffer = ctypes.create_string_buffer(attributes, 128)
     libc = ctypes.CDLL(None, use_errno=True)
     result: int = libc.syscall(number, command, buffer, len(buffer))

@@ -16,7 +16,7 @@ EVENT = struct.Struct("llHHi")
 """struct input_event: seconds, microseconds, type, code, value."""
 KEY, RELATIVE, ABSOLUTE = 1, 2, 3
 """EV_KEY, EV_REL, EV_ABS of linux/input-event-codes.h."""
-ENTER, LEFT_BUTTON, TOUCH = 28, 0x110, 0x14A
+ENTER, LEFT_BUTTON, TOUCH = 28, 0x110, 0x14A  # key codes that identify a keyboard, a mouse and a touch device
 POINTER, DIRECT = 0, 1
 """INPUT_PROP_POINTER, INPUT_PROP_DIRECT."""
 SCAN_INTERVAL = 10.0
@@ -109,11 +109,7 @@ class InputDevices:
 
 def _drain(descriptor: int) -> bytes:
     buffer = b""
-    while True:
-        try:
-            data = os.read(descriptor, 64 * EVENT.size)
-        except BlockingIOError:
-            return buffer
-        if not data:
-            return buffer
-        buffer += data
+    with contextlib.suppress(BlockingIOError):
+        while data := os.read(descriptor, 64 * EVENT.size):
+            buffer += data
+    return buffer

@@ -15,8 +15,8 @@ MS_RDONLY, MS_NOSUID, MS_NODEV, MS_NOEXEC, MS_REMOUNT, MS_BIND, MS_REC, MS_PRIVA
 """Flags of mount(2)."""
 _MNT_DETACH = 2
 _PR_CAPBSET_DROP = 24
-_PUNCH_HOLE = 1 | 2
-_OPENAT2, _PROCESS_MADVISE = 437, 440
+_PUNCH_HOLE = 1 | 2  # FALLOC_FL_KEEP_SIZE | FALLOC_FL_PUNCH_HOLE
+_OPENAT2, _PROCESS_MADVISE = 437, 440  # system call numbers, the same on all supported architectures
 _MADV_COLLAPSE = 25
 _RESOLVE_BENEATH, _RESOLVE_NO_MAGICLINKS = 8, 2
 _PIVOT_ROOT = {"x86_64": 155, "aarch64": 41, "riscv64": 41, "ppc64le": 203, "s390x": 217}
@@ -61,7 +61,7 @@ def pivot_root(directory: str) -> None:
 def drop_bounding_set() -> None:
     """Empty the capability bounding set, so that no program can gain capabilities through exec."""
     libc = _libc()
-    for capability in range(64):
+    for capability in range(64):  # the set has 64 bits; unassigned ones fail harmlessly
         libc.prctl(_PR_CAPBSET_DROP, capability, 0, 0, 0)
 
 

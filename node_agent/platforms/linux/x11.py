@@ -54,7 +54,7 @@ class _FullscreenDetector:
         return bool(active and active[0]) and self._fullscreen in self._get_property(active[0], self._state)
 
     def _get_property(self, window: int, name: int) -> list[int]:
-        """Return the values of a 32-bit property, which Xlib stores as longs."""
+        """Return the first 64 values of a 32-bit property, which Xlib stores as longs."""
         kind, size = ctypes.c_ulong(), ctypes.c_int()
         count, remaining = ctypes.c_ulong(), ctypes.c_ulong()
         data = ctypes.POINTER(ctypes.c_ulong)()

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from computemesh.node_agent.connection.reconnect import MAX_POLL_DELAY, Clocks, SuspendDetector, compute_suspend_time
+from computemesh.node_agent.connection.reconnect import MAX_POLL_DELAY, Clocks, SleepDetector, compute_sleep_time
 from computemesh.node_agent.platforms.processes import is_stopped, resume_tree, suspend_trees
 from computemesh.protocol.agent import Heartbeat, Hello
 from computemesh.testing import async_wait_for
@@ -29,13 +29,13 @@ from tests.node_agent.real_agent import Mesh
         (Clocks(10, None), Clocks(11, None), 0),
     ],
 )
-def test_compute_suspend_time(before, after, seconds):
-    assert compute_suspend_time(before, after, 1.0) == seconds
+def test_compute_sleep_time(before, after, seconds):
+    assert compute_sleep_time(before, after, 1.0) == seconds
 
 
 def test_suspend_is_reported_once():
     readings = iter([Clocks(0, 0), Clocks(1, 1), Clocks(2, 102), Clocks(3, 103)])
-    detector = SuspendDetector(1.0, lambda: next(readings))
+    detector = SleepDetector(1.0, lambda: next(readings))
     assert [detector.poll() for _ in range(3)] == [0, 100, 0]
 
 
