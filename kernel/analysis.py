@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import ast
 import dis
+import inspect
 from collections import deque
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
@@ -20,8 +21,6 @@ _DELETES = frozenset({"DELETE_NAME", "DELETE_GLOBAL"})
 _STORES = frozenset({"STORE_NAME", "STORE_GLOBAL"})
 _IMPLICIT_NAMES = frozenset({"__annotations__", "__conditional_annotations__", "__doc__"})
 """Names that the compiler assigns for annotations and docstrings."""
-_CO_OPTIMIZED = 0x1
-"""Code flag that is set for functions but not for class bodies."""
 _MUTATING_METHODS: dict[type, frozenset[str]] = {
     list: frozenset({"append", "extend", "insert", "remove", "reverse", "sort", "clear", "pop"}),
     dict: frozenset({"update", "setdefault", "clear", "pop", "popitem"}),
@@ -56,10 +55,11 @@ def analyze_cell(source: str, target: str = "") -> CellNames:
     reads: set[str] = set()
     binds: set[str] = set()
     deletes: set[str] = set()
+    # A load needs the notebook's value unless the name is certainly bound, on all paths or in the current basic block.
     bound = set(parse_target_names(target)) if target else set()
+    bound_in_block: set[str] = set()
     unconditional = True
     star = False
-    bound_in_block: set[str] = set()
     guarded = _first_guarded_offset(code)
     for instruction in dis.get_instructions(code):
         if instruction.offset >= guarded:
@@ -105,7 +105,10 @@ def _first_guarded_offset(code: CodeType) -> float:
 
 def parse_target_names(target: str) -> tuple[str, ...]:
     """Return the names in a loop target such as ``a, b``."""
-    tree = ast.parse(f"for {target} in (): pass")
+    return _stored_names(ast.parse(f"for {target} in (): pass"))
+
+
+def _stored_names(tree: ast.AST) -> tuple[str, ...]:
     return tuple(node.id for node in ast.walk(tree) if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store))
 
 
@@ -130,7 +133,7 @@ def _analyze_nested_code(outer: CodeType) -> CellNames:
     for code in _walk(outer):
         # In a class body, STORE_NAME binds a class attribute rather than a global.
         local_names: set[str] = set()
-        class_body = not code.co_flags & _CO_OPTIMIZED
+        class_body = not code.co_flags & inspect.CO_OPTIMIZED  # Only functions have this flag.
         for instruction in dis.get_instructions(code):
             if instruction.opname in _LOADS and instruction.argval not in local_names:
                 reads.add(instruction.argval)
@@ -168,7 +171,7 @@ def find_mutated_names(text: str, namespace: Mapping[str, Any], exclude: frozens
     mutated = {}
     tree = ast.parse(text)
     # Exclude comprehension variables too. The bytecode analysis does not report them as bound.
-    local_names = exclude | {node.id for node in ast.walk(tree) if isinstance(node, ast.Name) and _is_stored(node)}
+    local_names = exclude.union(_stored_names(tree))
     for name, method in _find_mutations(tree):
         if name in local_names or name not in namespace or isinstance(namespace[name], ModuleType):
             continue
@@ -214,10 +217,6 @@ def _root_name(node: ast.AST) -> str:
     while isinstance(node, ast.Subscript | ast.Attribute):
         node = node.value
     return node.id if isinstance(node, ast.Name) else ""
-
-
-def _is_stored(node: ast.Name) -> bool:
-    return isinstance(node.ctx, ast.Store)
 
 
 def _is_true(node: ast.expr) -> bool:

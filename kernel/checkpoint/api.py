@@ -154,13 +154,13 @@ def progress(done: float, total: float = 0) -> None:
     _get_tracker().progress(done, total)
 
 
-def start_run(run: int) -> None:
+def start_run(run_index: int) -> None:
     """Reset the tracker before each cell run within a task, so that one run cannot restore another's checkpoint."""
     backend = checkpoints.current()
     if backend is None:
         _thread_state.tracker = None
-    elif backend.tracker is not None or run:
-        backend.tracker = LoopTracker(backend, run, backend.tracker)
+    elif backend.tracker is not None or run_index > 0:  # `_get_tracker` creates the tracker of run 0 on demand.
+        backend.tracker = LoopTracker(backend, run_index, backend.tracker)
 
 
 def _get_tracker() -> LoopTracker:

@@ -23,13 +23,12 @@ from typing import Any
 import cloudpickle
 
 from computemesh.kernel.remote.context import in_own_process
-from computemesh.kernel.serialization.process_bound import is_connection, is_lock
+from computemesh.kernel.serialization.process_bound import is_connection, is_threading_object
 from computemesh.runtime.checkpoints import Buffer
 
 _MIN_OUT_OF_BAND_SIZE = 64_000
 """Buffers with fewer bytes are copied into the pickle stream."""
 _CONTAINERS: tuple[type, ...] = (list, dict, set, bytearray, deque)
-_IDENTITY_HASHES = (None, object.__hash__)
 
 
 class CheckpointSaveError(Exception):
@@ -112,7 +111,7 @@ def _is_recreated(value: object) -> bool:
         return True
     if isinstance(value, io.IOBase) and value.closed:
         return True
-    return is_lock(value) or is_connection(value) or type(value).__module__.partition(".")[0] == "tqdm"
+    return is_threading_object(value) or is_connection(value) or type(value).__module__.partition(".")[0] == "tqdm"
 
 
 def _can_restore_in_place(value: Any) -> bool:
@@ -126,7 +125,8 @@ def _can_restore_in_place(value: Any) -> bool:
         and not _is_recreated(value)
         and cls.__reduce_ex__ is object.__reduce_ex__
         and cls.__reduce__ is object.__reduce__
-        and cls.__hash__ in _IDENTITY_HASHES
+        # A hash that depends on the contents would change while the object is in a set or dict.
+        and cls.__hash__ in (None, object.__hash__)
         and cls not in copyreg.dispatch_table
         # Subclasses of these types have state outside their attributes.
         and not isinstance(value, (*_CONTAINERS, tuple, frozenset, str, bytes, int, float, BaseException))
@@ -203,7 +203,7 @@ def load_parts(parts: Sequence[Buffer]) -> Any:
 
 
 def dump_parts(value: object, names: Mapping[int, str] = {}) -> list[Buffer]:
-    """Return a value's pickle stream, followed by views of its large buffers."""
+    """Return a value's pickle stream and views of its large buffers. See `_ReferencePickler` for `names`."""
     buffers: list[Buffer] = []
 
     def in_band(buffer: pickle.PickleBuffer) -> bool:

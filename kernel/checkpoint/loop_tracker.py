@@ -141,25 +141,24 @@ class LoopTracker:
     ) -> None:
         self._backend: CheckpointBackend = backend or _NullBackend()
         self._enabled, self._run, self._clock = backend is not None, run, clock
-        self._loaded_record: CheckpointContents | None = previous._loaded_record if previous is not None else None
+        self._loaded: CheckpointContents | None = previous._loaded if previous is not None else None
         self._load_attempted: bool = backend is None or (previous is not None and previous._load_attempted)
         self._started_at = clock()
         self._saved_at, self._cost = self._started_at, 0.0
         self._next_save = _NEVER if backend is None else self._started_at + MIN_INTERVAL
         self._next_report = 0.0
         self._explicit_progress = False
-        root = _ActiveLoop(0, state=LoopState(0), resuming=True)
-        self._loops = [root]
+        self._loops = [_ActiveLoop(0, state=LoopState(0), resuming=True)]
 
     def restore(self, default: object) -> object:
         """Return the state saved by `checkpoint`, or `default`."""
-        record = self._load_record()
-        if record is None or record.state is None:
+        contents = self._load_checkpoint()
+        if contents is None or contents.state is None:
             return default
         try:
-            return load_parts(record.state)
+            return load_parts(contents.state)
         except Exception as error:  # Unpickling can run user code.
-            self._discard_record(f"the saved state cannot be read ({type(error).__name__}: {error})")
+            self._discard_checkpoint(f"the saved state cannot be read ({type(error).__name__}: {error})")
             return default
 
     def checkpoint(self, state: object) -> bool:
@@ -170,7 +169,7 @@ class LoopTracker:
                 "Remove the call, or use an ordinary loop with mesh.restore() and mesh.checkpoint()."
             )
         now = self._clock()
-        if now < self._next_save or not self._is_due(now) or self._is_ahead(loops=False):
+        if now < self._next_save or not self._is_due(now) or self._is_checkpoint_ahead(compare_loops=False):
             return False
         try:
             parts = dump_parts(state)
@@ -178,8 +177,8 @@ class LoopTracker:
             self._warn(f"The state cannot be saved ({type(error).__name__}: {error}). Continuing without checkpoints.")
             self._next_save = _NEVER
             return False
-        root = self._loops[0]
-        self._save_record(CheckpointContents(self._run, (replace(LoopState(0), finished=root.finished),), parts), now)
+        root = LoopState(0, finished=self._loops[0].finished)
+        self._save_checkpoint(CheckpointContents(self._run, (root,), parts), now)
         return True
 
     def iterate(self, items: Iterable[T], interval: float | None, frame: FrameType) -> Iterator[T]:
@@ -222,17 +221,17 @@ class LoopTracker:
             return loop, None
         loop.variables = FrameState(frame)
         loop.state = LoopState(loop.index)
-        record = self._load_record()
-        if record is None or not parent.resuming:
+        contents = self._load_checkpoint()
+        if contents is None or not parent.resuming:
             return loop, None
-        if loop.index in record.path[depth - 1].finished:
-            return loop, record.path[depth - 1].finished[loop.index]
-        if depth >= len(record.path) or loop.index > record.path[depth].index:
+        if loop.index in contents.path[depth - 1].finished:
+            return loop, contents.path[depth - 1].finished[loop.index]
+        if depth >= len(contents.path) or loop.index > contents.path[depth].index:
+            parent.resuming = False  # This loop starts after the checkpoint's position.
+        elif loop.index == contents.path[depth].index:  # The checkpoint was saved inside this loop.
+            loop.resuming = depth + 1 < len(contents.path)
             parent.resuming = False
-        elif loop.index == record.path[depth].index:
-            loop.resuming = depth + 1 < len(record.path)
-            parent.resuming = False
-            return loop, record.path[depth]
+            return loop, contents.path[depth]
         return loop, None
 
     def _resume(self, loop: _ActiveLoop, state: LoopState | None, items: Iterable[T], frame: FrameType) -> Iterator[T]:
@@ -252,7 +251,7 @@ class LoopTracker:
                 raise CheckpointMismatchError("the order of the items has changed; sort them")  # noqa: TRY301
             loop.variables.restore(frame, state.variables)
         except Exception as error:  # Unpickling can run user code.
-            self._discard_record(
+            self._discard_checkpoint(
                 str(error) if isinstance(error, CheckpointMismatchError) else f"{type(error).__name__}: {error}", frame
             )
             loop.resuming = False
@@ -264,9 +263,8 @@ class LoopTracker:
         """Between iterations, save a checkpoint if one is due, and capture the state that child loops need."""
         if not self._enabled or loop.unpicklable:
             return
-        due = (
-            now >= self._next_save and self._is_due(now) and not self._is_ahead(loops=True) and self._parents_captured()
-        )
+        due = now >= self._next_save and self._is_due(now)
+        due = due and not self._is_checkpoint_ahead(compare_loops=True) and self._parents_captured()
         if not due and not (loop.has_children and now >= loop.next_capture):
             return
         state = self._capture(loop, frame)
@@ -277,7 +275,7 @@ class LoopTracker:
                 replace(parent.state or LoopState(parent.index), finished=parent.finished)
                 for parent in self._loops[:-1]
             ]
-            self._save_record(CheckpointContents(self._run, (*parents, state)), now)
+            self._save_checkpoint(CheckpointContents(self._run, (*parents, state)), now)
             loop.saved = True
         if loop.has_children:
             loop.state = _copy_state(state)
@@ -307,29 +305,29 @@ class LoopTracker:
             self._warn(f"{error}. This loop will restart if its node leaves.", frame)
             return None
 
-    def _load_record(self) -> CheckpointContents | None:
+    def _load_checkpoint(self) -> CheckpointContents | None:
         """Return the task's newest readable checkpoint, if it belongs to this run."""
         while not self._load_attempted:
-            parts = self._backend.load()
+            parts = self._backend.load()  # Each call returns the next older checkpoint.
             if parts is None:
                 self._load_attempted = True
                 break
             try:
-                self._loaded_record = load_parts(parts)
+                self._loaded = load_parts(parts)
                 self._load_attempted = True
             except Exception as error:  # Unpickling can run user code.
                 self._warn(f"A checkpoint cannot be read ({type(error).__name__}: {error}). Trying the previous one.")
-        return self._loaded_record if self._loaded_record is not None and self._loaded_record.run == self._run else None
+        return self._loaded if self._loaded is not None and self._loaded.run == self._run else None
 
-    def _is_ahead(self, *, loops: bool) -> bool:
+    def _is_checkpoint_ahead(self, *, compare_loops: bool) -> bool:
         """Return whether the loaded checkpoint is ahead of this attempt, and so must not be overwritten."""
-        record = self._loaded_record
-        if record is None or record.run < self._run:
+        contents = self._loaded
+        if contents is None or contents.run < self._run:
             return False
-        return record.run > self._run or (loops and any(loop.resuming for loop in self._loops))
+        return contents.run > self._run or (compare_loops and any(loop.resuming for loop in self._loops))
 
-    def _discard_record(self, reason: str, frame: FrameType | None = None) -> None:
-        self._loaded_record = None
+    def _discard_checkpoint(self, reason: str, frame: FrameType | None = None) -> None:
+        self._loaded = None
         self._warn(f"Cannot restore the checkpoint: {reason}. Starting from the beginning.", frame)
 
     def _is_due(self, now: float) -> bool:
@@ -343,9 +341,9 @@ class LoopTracker:
             self._next_save = self._saved_at + checkpoint_interval(self._saved_at - self._started_at, cost, interval)
         return now >= self._next_save
 
-    def _save_record(self, record: CheckpointContents, start: float) -> None:
-        self._loaded_record = None
-        self._backend.save(dump_parts(record))
+    def _save_checkpoint(self, contents: CheckpointContents, start: float) -> None:
+        self._loaded = None
+        self._backend.save(dump_parts(contents))
         self._saved_at = self._clock()
         self._cost = self._saved_at - start
 
@@ -355,7 +353,7 @@ class LoopTracker:
         self._report_progress(done, total)
 
     def _report_loop_progress(self, loop: _ActiveLoop, total: int) -> None:
-        if loop is self._loops[1] and not self._explicit_progress:
+        if loop is self._loops[1] and not self._explicit_progress:  # Only the outermost loop reports.
             self._report_progress(loop.done, total)
 
     def _report_progress(self, done: float, total: float) -> None:
@@ -389,9 +387,12 @@ def _copy_state(state: LoopState) -> LoopState | None:
 
 
 def update_checksum(checksum: int, item: object) -> int:
-    """Add an item to an order-sensitive checksum. An item without a stable repr contributes only its type."""
+    """Add an item to an order-sensitive checksum. An item without a stable repr contributes only its type.
+
+    This runs in every iteration, so it reads only the start of tuples and long reprs.
+    """
     if type(item) is int:
-        return (checksum * 1_000_003 + item) & 0xFFFF_FFFF
+        return (checksum * 1_000_003 + item) & 0xFFFF_FFFF  # A 32-bit polynomial hash with a prime multiplier.
     if isinstance(item, tuple):
         for element in item[:4]:
             checksum = update_checksum(checksum, element)

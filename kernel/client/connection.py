@@ -67,7 +67,7 @@ _job_label: ContextVar[JobLabel | None] = ContextVar("job_label", default=None)
 _thread_state = threading.local()
 _lock = threading.RLock()
 _current: Mesh | None = None
-_last_failure: tuple[float, Exception] | None = None
+_last_failure: tuple[float, Exception] | None = None  # Monotonic time and error of the last implicit `connect`.
 _warned_local = False
 
 
@@ -195,7 +195,7 @@ class Mesh:
         self.identity = identity
         self.local = local
         self._address = address
-        self._owned = owned
+        self._owned = owned  # Whether `close` also closes the client.
         self._pid = os.getpid()
         self._client = client
         self._lock = threading.Lock()
@@ -262,7 +262,7 @@ class Mesh:
             return NodeList(rows_from_plugin(response, info))
         return NodeList(rows_from_dask(info, self.local))
 
-    def _get_owner(self, task: object) -> Mesh:
+    def _get_connection(self, task: object) -> Mesh:
         """Return the connection that `task` was submitted on. A future can belong to another cluster."""
         client = task.client if isinstance(task, Future) else None
         if client is None or client is self._client or client.status != "running":
@@ -279,10 +279,12 @@ class Mesh:
                 f"Expected one task, but got a list of {len(task)}. Pass a single item, such as futures[0]."
             )
         key, deadline = str(getattr(task, "key", task)), time.monotonic() + SUBMISSION_TIMEOUT
-        owner = self._get_owner(task)
-        while _is_in_flight(task, response := owner.call_plugin(operation, key=key)) and time.monotonic() < deadline:
+        connection = self._get_connection(task)
+        while True:
+            response = connection.call_plugin(operation, key=key)
+            if not _is_in_flight(task, response) or time.monotonic() >= deadline:
+                return response
             time.sleep(0.02)
-        return response
 
     def why(self, task: TaskReference) -> Placement:
         """Explain a task's placement, like `computemesh.why`.
@@ -305,10 +307,10 @@ class Mesh:
         response, key = self.query_task(task, "mesh_why"), str(getattr(task, "key", task))
         if response is not None:
             return placement_from_plugin(key, response)
-        owner = self._get_owner(task)
-        if owner.local:
+        connection = self._get_connection(task)
+        if connection.local:
             return Placement(key, f"{key} runs on local threads, because no mesh is connected.")
-        client = owner.client
+        client = connection.client
         who_has = dask_compat.call_scheduler(client, "who_has", keys=[getattr(task, "key", task)])
         info = client.scheduler_info(n_workers=-1)
         return placement_from_dask(key, [address for addresses in who_has.values() for address in addresses], info)
@@ -394,7 +396,6 @@ class Mesh:
 
 
 def _is_in_flight(task: TaskReference, response: dict[str, object] | None) -> bool:
-    """Return whether `task` is a future that has not reached the scheduler yet."""
     return response is not None and response.get("state") == "unknown" and getattr(task, "status", None) == "pending"
 
 
@@ -517,7 +518,6 @@ def _get_worker_mesh() -> Mesh | None:
     The task secedes from the thread pool, so that it can wait for its subtasks. Only external Dask workers allow this,
     because a mesh worker serves several users and must not share its credentials.
     """
-
     try:
         worker = get_worker()
     except ValueError:

@@ -24,7 +24,10 @@ def set_reconnect_timeout(client: Client, seconds: float) -> None:
 
 
 def inherit_default_config(old: Client, new: Client) -> None:
-    """Make closing `new` restore the Dask configuration from before `old`, which is closed first."""
+    """Swap the Dask settings that two default clients restore when they close.
+
+    Closing `old` then leaves the current settings in place, and closing `new` restores those from before `old`.
+    """
     if hasattr(old, "_set_config") and hasattr(new, "_set_config"):
         old._set_config, new._set_config = new._set_config, old._set_config
 

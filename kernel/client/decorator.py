@@ -162,12 +162,10 @@ class Task(Protocol[P, Return_co, T]):
         """
         merged = {**get_options(self), **options}
         # Removing an option also removes the options that it implied.
-        needs_process = (
-            options.get("timeout", True) and options.get("checkpoint", True) and options.get("migrate", True)
-        )
-        if not needs_process and "executor" not in options:
+        disables_process_option = not all(options.get(name, True) for name in ("timeout", "checkpoint", "migrate"))
+        if disables_process_option and "executor" not in options:
             merged.pop("executor", None)
-        if options.get("quorum", 0) is None and "agree" not in options:
+        if "quorum" in options and options["quorum"] is None and "agree" not in options:
             merged.pop("agree", None)
         return cast(Self, _decorate(validate_options(merged), _copy_function(self)))
 

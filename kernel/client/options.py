@@ -85,7 +85,7 @@ def split_keywords(
 
 
 def validate_options(options: Mapping[str, object]) -> dict[str, Any]:
-    """Return the non-default options in base units, or raise `InvalidRequirementError`."""
+    """Return the non-default options, with units converted to bytes or seconds, or raise `InvalidRequirementError`."""
     options = {name: value for name, value in options.items() if value is not None}
     priority = options.pop("priority", None)
     if isinstance(priority, bool) or not isinstance(priority, int | None):

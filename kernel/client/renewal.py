@@ -13,7 +13,7 @@ from computemesh.security.credentials import Identity
 
 logger = logging.getLogger(__name__)
 
-CHECK_INTERVAL = 600.0
+CHECK_INTERVAL = 600.0  # seconds
 
 
 class CertificateRenewer:

@@ -423,7 +423,8 @@ def submit_calls(
     defaults = {name: value for name, value in config.get_section("tasks").items() if value}
     spec = validate_options({**defaults, **get_options(function), **options})
     mesh = get_mesh()
-    if spec.get("migrate") or not isinstance(spec.get("checkpoint", False), bool):
+    takes_snapshots = not isinstance(spec.get("checkpoint", False), bool)
+    if spec.get("migrate") or takes_snapshots:
         warn_if_cannot_migrate(mesh)
     uploader, client = Uploader(mesh), mesh.client
     rows = list(rows)

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from computemesh.kernel.client.connection import Mesh
 
 MAX_CACHED_DIGESTS = 10_000
+"""Limit per `Uploader`, because each cached digest keeps its buffer in memory."""
 
 
 @dataclass
@@ -41,7 +42,7 @@ class UploadCache:
     def __init__(self, limit: int | None = None) -> None:
         self._limit = limit
         self._lock = threading.RLock()
-        self._blobs: OrderedDict[tuple[str, bool], _CachedBlob] = OrderedDict()
+        self._blobs: OrderedDict[tuple[str, bool], _CachedBlob] = OrderedDict()  # By (digest, writable).
         self._digests_by_variable: dict[str, frozenset[str]] = {}
         # A user who could guess a key could submit different data under it.
         self._salt = secrets.token_hex(6)
@@ -140,6 +141,7 @@ class Uploader:
         return replace(part, stream=stream, buffers=buffers), digests
 
     def _hash(self, content: bytes | memoryview) -> str:
+        """Return a buffer's digest, cached by memory address because each pickling creates a new view of it."""
         view = memoryview(content)
         if not view.readonly:
             address = ctypes.addressof(ctypes.c_char.from_buffer(view.cast("B")))

@@ -57,9 +57,8 @@ class DuplicateAttemptBuffer:
     def pop_unseen(self, index: int, node: str) -> Iterator[Mapping[str, Any]]:
         """Yield the unseen output of the attempt on `node`, and discard all buffers of the run."""
         messages = self._messages.get((index, node), [])
-        self._messages = defaultdict(
-            list, {key: buffered for key, buffered in self._messages.items() if key[0] != index}
-        )
+        for key in [key for key in self._messages if key[0] == index]:
+            del self._messages[key]
         texts: defaultdict[str, str] = defaultdict(str)
         for message in messages:
             if message["kind"] == "text":

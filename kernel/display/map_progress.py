@@ -10,8 +10,9 @@ from queue import Empty, SimpleQueue
 from typing import Any
 
 from dask.utils import key_split
-from distributed import Client, Future
+from distributed import Future
 
+from computemesh.kernel.client import dask_compat
 from computemesh.kernel.display.progress import Progress, format_elapsed, format_progress_text
 from computemesh.kernel.display.renderers import TerminalRenderer, create_renderer
 from computemesh.kernel.display.stream import Renderer
@@ -82,7 +83,7 @@ def _drain_queue(completed: SimpleQueue[int]) -> set[int]:
 def _fetch_progress(futures: Sequence[Future[Any]], done: set[int], seconds: float) -> Progress:
     client = futures[0].client
     processing = client.processing()
-    workers, slots = _fetch_workers(client), client.nthreads()
+    workers, slots = client.scheduler_info(n_workers=-1)["workers"], client.nthreads()
     running: dict[int, str] = {}
     bars: dict[int, str] = {}
     index_by_key = {future.key: index for index, future in enumerate(futures)}
@@ -102,22 +103,8 @@ def _fetch_progress(futures: Sequence[Future[Any]], done: set[int], seconds: flo
 
 def _count_by_node(futures: Sequence[Future[Any]]) -> Counter[str]:
     client = futures[0].client
-    names = _fetch_worker_names(client)
+    workers = client.scheduler_info(n_workers=-1)["workers"]
+    names = {address: format_worker_name(worker.get("name", address)) for address, worker in workers.items()}
     finished = [future.key for future in futures if future.status == "finished"]
-
-    async def who_has() -> Any:
-        return await client.scheduler.who_has(keys=finished)
-
-    holders = client.sync(who_has) if finished else {}
+    holders = dask_compat.call_scheduler(client, "who_has", keys=finished) if finished else {}
     return Counter(names.get(addresses[0], str(addresses[0])) for addresses in holders.values() if addresses)
-
-
-def _fetch_workers(client: Client) -> dict[str, Any]:
-    workers: dict[str, Any] = client.scheduler_info(n_workers=-1)["workers"]
-    return workers
-
-
-def _fetch_worker_names(client: Client) -> dict[str, str]:
-    return {
-        address: format_worker_name(worker.get("name", address)) for address, worker in _fetch_workers(client).items()
-    }

@@ -13,7 +13,7 @@ MAX_BARS = 12
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """Snapshot of the progress of a cell's runs."""
+    """The current progress of a cell's runs, or of the tasks of `mesh.map`."""
 
     total: int
     done: int
@@ -60,8 +60,8 @@ def format_progress_html(progress: Progress) -> str:
     bar = ""
     if progress.total > 1:
         bar = f"<progress max='{progress.total}' value='{progress.done}' style='width:16em'></progress> "
-    lines = format_bars(progress)
-    bars = f"<pre style='margin:0'>{escape(chr(10).join(lines))}</pre>" if lines else ""
+    text = "\n".join(format_bars(progress))
+    bars = f"<pre style='margin:0'>{escape(text)}</pre>" if text else ""
     status = f"{bar}<small>{escape(format_progress_text(progress))}</small>{format_panel_link(progress.stage)}"
     return f"<div role='status'>{status}{bars}</div>"
 

@@ -27,7 +27,8 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
-REFRESH_INTERVAL = 1.0
+REFRESH_INTERVAL = 1.0  # seconds
+_ERASE_LINE = "\r\x1b[2K"
 
 _comms: dict[str, BaseComm] = {}
 """Open comms by ID. They are global because widgets outlive their cells."""
@@ -87,7 +88,6 @@ class NotebookRenderer:
 
     def finished(self, text: str) -> None:
         """Replace the progress display with a summary."""
-
         self._show({"text/html": f"<div role='status'><small>{escape(text)}</small></div>", "text/plain": text})
 
     def stopped(self, text: str) -> None:
@@ -130,14 +130,14 @@ class TerminalRenderer:
     def progress(self, progress: Progress) -> None:
         """Overwrite the progress line if stderr is a terminal."""
         if sys.stderr.isatty():
-            sys.stderr.write(f"\r\x1b[2K{format_progress_text(progress)}")
+            sys.stderr.write(_ERASE_LINE + format_progress_text(progress))
             sys.stderr.flush()
             self._progress_visible = True
 
     def finished(self, text: str) -> None:
         """Replace a visible progress line with a summary."""
         if self._progress_visible:
-            sys.stderr.write(f"\r\x1b[2K{text}\n")
+            sys.stderr.write(f"{_ERASE_LINE}{text}\n")
             sys.stderr.flush()
             self._progress_visible = False
 
@@ -147,7 +147,7 @@ class TerminalRenderer:
 
     def _erase_progress(self) -> None:
         if self._progress_visible:
-            sys.stderr.write("\r\x1b[2K")
+            sys.stderr.write(_ERASE_LINE)
             self._progress_visible = False
 
 
@@ -284,7 +284,7 @@ def show_live(
                 logger.debug("Stopped refreshing a live display", exc_info=True)
                 return
             if bundle != shown:
-                renderer.display(bundle, {}, display_id, True)
+                renderer.display(bundle, {}, display_id, update=True)
                 shown = bundle
             if not active:
                 return

@@ -121,7 +121,7 @@ class NodeList(tuple[NodeOverview, ...]):
         from computemesh.kernel.display.renderers import show_live
 
         if self.refresh is None:
-            raise NotImplementedError
+            raise NotImplementedError  # IPython then falls back to `_repr_html_`.
         show_live(self, self.refresh, lambda _: True, REFRESH_DURATION, "nodes")
 
     def __repr__(self) -> str:
@@ -146,20 +146,16 @@ def _format_node_html(row: NodeOverview) -> str:
     # The state is also spelled out, so that it does not depend on color vision.
     color = "var(--jp-success-color1, #2e7d32)" if row.available else "var(--jp-warn-color1, #b26a00)"
     texts = [escape(text) for text in _format_node(row)]
-    texts[2] = f"<span style='color:{color}'>●</span> {texts[2]}"
+    state_column = NODE_COLUMNS.index("state")
+    texts[state_column] = f"<span style='color:{color}'>●</span> {texts[state_column]}"
     return "<tr>" + "".join(f"<td style='text-align:left'>{text}</td>" for text in texts) + "</tr>"
-
-
-def rows_from_driver(nodes: Iterable[Mapping[str, Any]]) -> list[NodeOverview]:
-    """Convert the node list of the driver's API."""
-    return [_row_from_driver(node) for node in nodes]
 
 
 def fetch_nodes(identity: Identity) -> NodeList:
     """Fetch the node list from the driver."""
     from computemesh.net.api_client import DriverClient
 
-    return NodeList(rows_from_driver(DriverClient(identity).nodes()))
+    return NodeList(map(_row_from_driver, DriverClient(identity).nodes()))
 
 
 def _row_from_driver(node: Mapping[str, Any]) -> NodeOverview:
@@ -191,7 +187,7 @@ def rows_from_plugin(workers: Iterable[Mapping[str, Any]], info: Mapping[str, An
     for worker in workers:
         reasons = list(worker.get("unschedulable_reasons") or ())
         row = dask_rows.get(worker["address"]) or NodeOverview(
-            worker["node"], "", False, float(worker.get("threads", 1)), 0
+            worker["node"], state="", available=False, cores=float(worker.get("threads", 1)), ram=0
         )
         rows.append(
             replace(

@@ -137,7 +137,7 @@ class LiveOutput:
         self._job_variable = job_variable
         self._partial: dict[tuple[int, str], str] = defaultdict(str)
         self._received: dict[int, int] = defaultdict(int)
-        self._shown: dict[int, tuple[int, int]] = {}
+        self._shown: dict[int, tuple[int, int]] = {}  # (lines, characters) by run index
         self._seen_notices: set[tuple[Any, ...]] = set()
         self._duplicates = DuplicateAttemptBuffer()
         self._deduplicator = OffsetDeduplicator()
@@ -163,7 +163,7 @@ class LiveOutput:
 
     def show(self, message: Mapping[str, Any]) -> None:
         """Handle one output message."""
-        if "task_key" in message:
+        if "task_key" in message:  # A notice from the scheduler.
             self._show_note(message["text"])
             return
         if "duplicate_node" in message:
@@ -179,7 +179,7 @@ class LiveOutput:
     def _show(self, message: Mapping[str, Any]) -> None:
         index, kind = message["index"], message["kind"]
         if "position" in message:
-            self._migrated_to[index] = message["position"][2]
+            _process_id, _position, self._migrated_to[index] = message["position"]
         if kind == "start":
             self._handle_start(index, message["node"])
         self._count(message)
@@ -236,7 +236,7 @@ class LiveOutput:
         for (run, stream), text in list(self._partial.items()):
             if run == index and text:
                 self._partial[run, stream] = ""
-                if apply_carriage_returns(text).strip() or "\r" not in text:
+                if apply_carriage_returns(text).strip() or "\r" not in text:  # Skip an erased progress bar.
                     self._show_lines(index, stream, [text])
 
     def _get_node(self, index: int) -> str:
@@ -306,7 +306,7 @@ class LiveOutput:
 
 
 class OutputRouter:
-    """Dispatcher of a client's output events to one queue per cell execution.
+    """Dispatcher of a client's output events to one queue per submitted cell or notebook.
 
     All cells of a client share one topic, because the scheduler never deletes topics. Messages are only queued here.
     The thread that waits for a cell prints them, so they cannot appear under another cell.
@@ -319,11 +319,11 @@ class OutputRouter:
         self._lock = threading.Lock()
 
     @contextmanager
-    def subscribe(self, client: Client, run: str) -> Iterator[SimpleQueue[dict[str, Any]]]:
-        """Yield a queue that receives the messages with the ID `run`."""
+    def subscribe(self, client: Client, submission_id: str) -> Iterator[SimpleQueue[dict[str, Any]]]:
+        """Yield a queue that receives the messages of one submission."""
         queue: SimpleQueue[dict[str, Any]] = SimpleQueue()
         with self._lock:
-            self._queues[run], self._positions[run] = queue, {}
+            self._queues[submission_id], self._positions[submission_id] = queue, {}
         # Subscribe every time, because a restarted scheduler has lost its subscriptions.
         dask_compat.remove_event_handler(client, get_output_topic(client))
         client.subscribe_topic(get_output_topic(client), self.receive)
@@ -331,17 +331,17 @@ class OutputRouter:
             yield queue
         finally:
             with self._lock:
-                self._queues.pop(run, None)
-                self._positions.pop(run, None)
+                self._queues.pop(submission_id, None)
+                self._positions.pop(submission_id, None)
 
     def receive(self, event: tuple[float, Any]) -> None:
         """Queue one Dask event. Called on the client's event loop."""
         message = event[1]
-        run = message.get("run", "") if isinstance(message, dict) else ""
-        if not run and "task_key" in message:
-            # Notices from the scheduler have only a task key, which contains the run ID.
-            run = next((run for run in list(self._queues) if run in message["task_key"]), "")
-        queue, positions = self._queues.get(run), self._positions.get(run)
+        submission_id = message.get("run", "") if isinstance(message, dict) else ""
+        if not submission_id and "task_key" in message:
+            # Notices from the scheduler have only a task key, which contains the submission ID.
+            submission_id = next((known for known in list(self._queues) if known in message["task_key"]), "")
+        queue, positions = self._queues.get(submission_id), self._positions.get(submission_id)
         if queue is None or positions is None:
             return
         if "position" in message:

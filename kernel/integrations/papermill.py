@@ -104,7 +104,7 @@ class MeshEngineMixin:
         monitor = NotebookMonitor(mesh, relay, state_file, saved, stop, inputs)
         job = NotebookJob(
             notebook=nbformat.writes(nb_man.nb),
-            run=uuid.uuid4().hex[:12],
+            submission_id=uuid.uuid4().hex[:12],
             topic=get_output_topic(mesh.client),
             kernel_name=kernel_name,
             live_text=bool(log_output or stdout_file or stderr_file),
@@ -115,7 +115,7 @@ class MeshEngineMixin:
             },
         )
         title = nb_man.nb.metadata.get("papermill", {}).get("input_path") or "Untitled notebook"
-        with use_job_label(make_job_label(job.run, str(title))):
+        with use_job_label(make_job_label(job.submission_id, str(title))):
             monitor.run(job)
         if state_file is not None:
             state_file.unlink(missing_ok=True)

@@ -6,7 +6,7 @@ import argparse
 import ast
 import re
 import shlex
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any, NoReturn
 
@@ -103,7 +103,7 @@ def parse_line(text: str) -> CellArguments:
         inputs=_parse_names("--input", args.input),
         returns=_parse_names("--return", args.returns),
         files=tuple(args.file or ()),
-        max_input_size=None if args.max_input_size is None else _parse_bytes("--max-input-size", args.max_input_size),
+        max_input_size=_parse_max_input_size(args.max_input_size),
         max_output_lines=-1 if args.show_all else _parse_max_lines(args.max_output_lines),
         checkpoint=parse_task_options({"checkpoint": args.checkpoint}).checkpoint,
         migrate=args.migrate,
@@ -113,9 +113,10 @@ def parse_line(text: str) -> CellArguments:
 
 def split_loop(text: str) -> tuple[tuple[str, str] | None, str]:
     """Split a line into its optional (target, items) loop and the options before and after the loop."""
-    before, has_loop, after = _partition_for(text)
-    if not has_loop:
+    loop_start = re.search(r"(?:^|\s)(?=for\s)", text)
+    if loop_start is None:
         return None, text
+    before, after = text[: loop_start.start()], text[loop_start.end() :]
     ends = [match.start() for match in _OPTION_START.finditer(after)] + [len(after)]
     for end in ends:
         # A dash can also be a minus sign. Split at the first one that follows a syntactically complete loop.
@@ -125,13 +126,6 @@ def split_loop(text: str) -> tuple[tuple[str, str] | None, str]:
             continue
         return loop, f"{before} {after[end:]}".strip()
     return parse_loop(after), before
-
-
-def _partition_for(text: str) -> tuple[str, bool, str]:
-    match = re.search(r"(?:^|\s)(?=for\s)", text)
-    if match is None:
-        return text, False, ""
-    return text[: match.start()], True, text[match.end() :]
 
 
 class _CellArgumentParser(argparse.ArgumentParser):
@@ -292,22 +286,24 @@ def _parse_max_lines(text: str | None) -> int | None:
 def _parse_progress_after(text: str | None) -> float | None:
     if text is None:
         return None
-    return -1.0 if text.strip().startswith("-") else _parse_seconds("--progress-after", text)
+    if text.strip().startswith("-"):
+        return -1.0
+    from dask.utils import parse_timedelta
+
+    return _parse_quantity("--progress-after", text, parse_timedelta, "a duration such as 30 or 5min")
 
 
-def _parse_seconds(option: str, text: str) -> float:
-    return _parse_quantity(option, text, "parse_timedelta", "a duration such as 30 or 5min")
+def _parse_max_input_size(text: str | None) -> int | None:
+    if text is None:
+        return None
+    from dask.utils import parse_bytes
+
+    return int(_parse_quantity("--max-input-size", text, parse_bytes, "a size such as 2GB"))
 
 
-def _parse_bytes(option: str, text: str) -> int:
-    return int(_parse_quantity(option, text, "parse_bytes", "a size such as 2GB"))
-
-
-def _parse_quantity(option: str, text: str, parser_name: str, expected: str) -> float:
-    import dask.utils
-
+def _parse_quantity(option: str, text: str, parse: Callable[[str], float], expected: str) -> float:
     try:
-        number = float(getattr(dask.utils, parser_name)(text))
+        number = float(parse(text))
     except (TypeError, ValueError, KeyError):
         number = -1.0
     if number < 0:

@@ -1,6 +1,6 @@
 """Implementation of ``%%mesh`` and `mesh.run`: validate a cell, submit it, and apply its results.
 
-A *run* is one execution of the cell body. A cell has one run, one per loop item, or one per node with ``--each``.
+A cell has one *run*, one per loop item, or one per node with ``--each``. A retry is a new attempt of the same run.
 """
 
 from __future__ import annotations
@@ -90,13 +90,9 @@ def apply_outcomes(
     args: CellArguments,
     caller: CallerContext,
     kept: KeptFutures,
-    bound: dict[str, Any] | None = None,
+    bound: dict[str, Any],
 ) -> Any:
-    """Assign the returned variables and return the cell's value, or raise the cell's exception.
-
-    The variables are also stored in `bound`.
-    """
-    bound = {} if bound is None else bound
+    """Assign the returned variables in the caller and in `bound`. Return the cell's value or raise its exception."""
     failed = [
         (index, outcome)
         for index, outcome in enumerate(outcomes)
@@ -150,7 +146,7 @@ def _load_variables(outcomes: Sequence[RunOutcome], caller: CallerContext, kept:
             node, first_reason, count = skipped.get(name, (outcome.node, reason, 0))
             skipped[name] = node, first_reason, count + 1
     for name, (node, reason, count) in skipped.items():
-        label = name if " " in name else f"`{name}`"
+        label = name if " " in name else f"`{name}`"  # The last expression has a description instead of a name.
         more = f" (also in {count - 1} other run{'s' * (count > 2)})" if count > 1 else ""
         caller.renderer.text("stderr", f"Could not return {label} from node {node}{more}: {reason}\n")
     return by_run
@@ -168,9 +164,9 @@ def _load_run_variables(outcome: RunOutcome, caller: CallerContext) -> tuple[dic
         # Bind modules first, because the cell's classes may use them during unpickling.
         caller.namespace.update(modules)
     variables: dict[str, Any] = {}
-    if outcome.names:
+    if outcome.variables:
         try:
-            variables = unpack(outcome.names, caller.namespace)
+            variables = unpack(outcome.variables, caller.namespace)
         except Exception as error:
             raise MultipleTasksFailedError(
                 f"Cannot deserialize the variables from node {outcome.node}: {type(error).__name__}: {error}. "
@@ -208,7 +204,7 @@ def _load_value(outcome: RunOutcome, caller: CallerContext, kept: KeptFutures) -
     if VALUE_KEY in kept.get(outcome.index, {}):
         return kept[outcome.index][VALUE_KEY]
     if outcome.value_display is not None:
-        caller.renderer.display(outcome.value_display, {}, None, False)
+        caller.renderer.display(outcome.value_display, {}, display_id=None, update=False)
         return None
     return None if outcome.value is None else unpack(outcome.value, caller.namespace)
 
@@ -216,7 +212,7 @@ def _load_value(outcome: RunOutcome, caller: CallerContext, kept: KeptFutures) -
 def execute_cell(line: str, raw: str, source: CellSource, caller: CallerContext) -> Any:
     """Run a cell on the mesh and return the value of its last expression, or a `MeshJob` with ``--no-wait``.
 
-    Validation and serialization errors are raised before any task is submitted.
+    `raw` is the cell body as typed. Validation and serialization errors are raised before any task is submitted.
     """
     args = parse_line(line)
     if args.help:
@@ -228,17 +224,18 @@ def execute_cell(line: str, raw: str, source: CellSource, caller: CallerContext)
     with caller.expose_locals():
         items = _evaluate_items(args, caller)
         if items is not None and not items:
-            return apply_outcomes([], names, args, caller, {})
+            return apply_outcomes([], names, args, caller, kept={}, bound={})
         shared, packed = _serialize_inputs(args, names, compile_cell(source), items, caller)
     mesh = get_mesh()
-    if args.migrate or not isinstance(args.checkpoint, bool):
+    takes_snapshots = not isinstance(args.checkpoint, bool)
+    if args.migrate or takes_snapshots:
         warn_if_cannot_migrate(mesh)
     background = create_background_renderer()
     renderer = background if args.no_wait else caller.renderer
     cell = CellSpec(
         source=source,
         names=names,
-        run=uuid.uuid4().hex[:12],
+        submission_id=uuid.uuid4().hex[:12],
         topic=get_output_topic(mesh.client),
         target=args.target,
         timeout=args.timeout,
@@ -259,7 +256,7 @@ def execute_cell(line: str, raw: str, source: CellSource, caller: CallerContext)
     if not args.no_wait:
         return job._run_blocking()
     background.on_progress = job._refresh_display
-    job._run_in_background(lambda bundle, display_id: background.display(bundle, {}, display_id, True))
+    job._run_in_background(lambda bundle, display_id: background.display(bundle, {}, display_id, update=True))
     if args.output:
         caller.namespace[args.output] = job
         return None
@@ -307,9 +304,8 @@ def run(source: str, options: str = "") -> Any:
     cell = CellSource(text, f"<mesh.run {source_id}>", text, first_line=1)
     cell.add_to_linecache()
     shell = get_shell()
-    caller = CallerContext(
-        namespace, create_renderer(), str, local_variables, shell is not None and namespace is shell.user_ns
-    )
+    interactive = shell is not None and namespace is shell.user_ns
+    caller = CallerContext(namespace, create_renderer(), str, local_variables, interactive)
     try:
         return execute_cell(options, text, cell, caller)
     except InvalidCellError as error:
@@ -401,9 +397,12 @@ def _available_workers(mesh: Mesh, options: CellOptions) -> list[str]:
 
 
 def _build_options(args: CellArguments, mesh: Mesh) -> CellOptions:
-    progress_after = (
-        config.get_seconds("notebook.progress-after") if args.progress_after is None else args.progress_after
-    )
+    progress_after, max_lines, max_characters = args.progress_after, args.max_output_lines, sys.maxsize
+    if progress_after is None:
+        progress_after = config.get_seconds("notebook.progress-after")
+    if max_lines is None:
+        max_lines = config.get("notebook.max-output-lines")
+        max_characters = config.get_bytes("notebook.max-output-size")
     return CellOptions(
         requirement=args.requirement,
         checkpoint=args.checkpoint,
@@ -414,11 +413,7 @@ def _build_options(args: CellArguments, mesh: Mesh) -> CellOptions:
         # A background job's handle displays progress immediately.
         progress_after=0.0 if args.no_wait else progress_after,
         workers=tuple(select_workers(args.where, mesh.nodes())) if args.where else (),
-        max_output_lines=config.get("notebook.max-output-lines")
-        if args.max_output_lines is None
-        else args.max_output_lines,
-        max_output_characters=config.get_bytes("notebook.max-output-size")
-        if args.max_output_lines is None
-        else sys.maxsize,
+        max_output_lines=max_lines,
+        max_output_characters=max_characters,
         job_variable=(args.output or "job") if args.no_wait else "_mesh",
     )

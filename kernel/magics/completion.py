@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-CACHE_TTL = 10.0
+CACHE_TTL = 10.0  # seconds
 FETCH_TIMEOUT = 0.25
 """Seconds that a completion request waits for the cache to refresh."""
 
@@ -123,10 +123,10 @@ def _complete_line_magic(words: Sequence[str], token: str) -> Sequence[str] | No
         from computemesh.kernel.magics.line import COMMANDS
 
         return _filter_by_prefix(COMMANDS, token)
-    handles = sys.modules.get(f"{__package__}.handle")
+    handles = sys.modules.get(f"{__package__}.handle")  # No job exists before this module is imported.
     if words[1] in {"cancel", "task", "why"} and handles is not None:
-        jobs = handles.list_cell_jobs
-        return _filter_by_prefix([str(job.number) for job in jobs() if words[1] != "cancel" or not job.done()], token)
+        jobs = handles.list_cell_jobs()
+        return _filter_by_prefix([str(job.number) for job in jobs if words[1] != "cancel" or not job.done()], token)
     return None
 
 

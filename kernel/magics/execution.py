@@ -1,4 +1,4 @@
-"""Client side of a cell execution: submit the runs, stream their output, collect outcomes and handle interrupts."""
+"""Client side of a submitted cell: start the runs, stream their output, collect outcomes and handle interrupts."""
 
 from __future__ import annotations
 
@@ -32,7 +32,11 @@ logger = logging.getLogger(__name__)
 
 TaskOutcome = RunOutcome | list[RunOutcome] | BaseException
 """Result of a task for one run or for a chunk, or the error of the task."""
-PROGRESS_INTERVAL = 0.2
+FIRST_PROGRESS_INTERVAL, PROGRESS_INTERVAL = 0.2, 0.5
+"""Seconds until the first update of a new progress display, and between later updates."""
+LATE_OUTPUT_TIMEOUT = 2.0  # seconds
+KILL_REPORT_TIMEOUT = 1.0
+"""Seconds after the interrupt grace period to wait for the errors of killed runs."""
 BATCH_THRESHOLD = 10
 BATCH_DELAY = 0.02
 """Seconds to accumulate results before fetching them, if more than `BATCH_THRESHOLD` runs are unfinished."""
@@ -72,7 +76,7 @@ class CellExecution:
             format_filename,
             options.job_variable,
         )
-        self._tasks = CellGraph(self._client, cell, shared, items, options)
+        self._graph = CellGraph(self._client, cell, shared, items, options)
         self._completed: SimpleQueue[Future[Any]] = SimpleQueue()
         self._done: dict[int, RunOutcome | BaseException] = {}
         self._subscription = ExitStack()
@@ -83,14 +87,14 @@ class CellExecution:
         self._next_progress = float("inf")
         self._shown_progress = False
         self._start = time.monotonic()
-        self._next_explain = self._start + PROGRESS_INTERVAL
+        self._next_explain = self._start + FIRST_PROGRESS_INTERVAL
         self.kept: dict[int, dict[str, Any]] = {}
         """Futures created by ``--keep``, by run index and variable name."""
 
     @property
     def keys(self) -> list[str]:
         """Task key of each run."""
-        return list(self._tasks.keys)
+        return list(self._graph.keys)
 
     @property
     def total(self) -> int:
@@ -99,13 +103,15 @@ class CellExecution:
 
     def start(self) -> None:
         """Subscribe to the output and submit the runs."""
-        self._messages = self._subscription.enter_context(self._mesh.outputs.subscribe(self._client, self._cell.run))
+        self._messages = self._subscription.enter_context(
+            self._mesh.outputs.subscribe(self._client, self._cell.submission_id)
+        )
         try:
             with warnings.catch_warnings():
                 # The size has already been checked against notebook.max-input-size.
                 warnings.filterwarnings("ignore", message="Sending large graph")
-                self._watch(self._tasks.submit())
-            self._stage = key_split(self._tasks.keys[0])
+                self._watch(self._graph.submit())
+            self._stage = key_split(self._graph.keys[0])
         except BaseException:
             self._subscription.close()
             raise
@@ -136,15 +142,15 @@ class CellExecution:
                 raise
             finally:
                 if len(self._done) < self.total:
-                    self._client.cancel([*self._tasks.outcomes, *self._tasks.runs])
-                self._tasks.release()
+                    self._client.cancel([*self._graph.outcomes, *self._graph.runs])
+                self._graph.release()
         if self._shown_progress:
             nodes = Counter(outcome.node for outcome in self._done.values() if isinstance(outcome, RunOutcome))
             self._renderer.finished(format_summary(self.total, time.monotonic() - self._start, nodes))
         return [self._done[index] for index in range(self.total)]
 
     def progress(self) -> Progress:
-        """Return a snapshot of the current progress."""
+        """Return the current progress. The dicts are copied, because `wait` may change them in another thread."""
         done = dict(self._done)
         running = {index: node for index, node in dict(self.output.nodes).items() if index not in done}
         failed = sum(not isinstance(result, RunOutcome) or result.failure is not None for result in done.values())
@@ -178,12 +184,12 @@ class CellExecution:
         """Store a run's outcome and show its remaining output."""
         self._done[index] = result
         if isinstance(result, RunOutcome):
-            self._drain(index, result)
+            self._show_late_output(index, result)
             self.output.accept_attempt(index, result.node)
             for message in result.deferred:
                 self.output.show_deferred(index, message)
             if result.kept:
-                run = self._tasks.runs[index]
+                run = self._graph.runs[index]
                 self.kept[index] = {name: submit_kept_value(self._client, run, name) for name in result.kept}
         self.output.flush(index)
 
@@ -205,12 +211,12 @@ class CellExecution:
         self, future: Future[Any], result: TaskOutcome
     ) -> Iterator[tuple[int, RunOutcome | BaseException]]:
         """Yield (run index, outcome) for one task, and resubmit the part of a chunk that it did not run."""
-        indices = self._tasks.indices[future.key]
+        indices = self._graph.indices[future.key]
         if isinstance(result, list):
             yield from ((outcome.index, outcome) for outcome in result)
             remaining = indices[len(result) :]
             if remaining and result and not result[-1].interrupted:
-                self._watch(self._tasks.resubmit(remaining, len(result)))
+                self._watch(self._graph.resubmit(remaining, size=len(result)))
             else:
                 yield from (
                     (index, TaskInterruptedError("The cell was stopped before this run started."))
@@ -218,7 +224,7 @@ class CellExecution:
                 )
         elif len(indices) > 1 and isinstance(result, TaskDiedError | KilledWorker):
             # Resubmit the runs separately to find the one that killed the process.
-            self._watch(self._tasks.resubmit(indices, 1))
+            self._watch(self._graph.resubmit(indices, size=1))
         else:
             yield from ((index, result) for index in indices)
 
@@ -230,9 +236,9 @@ class CellExecution:
         except Exception as error:
             return scheduler_lost_error(error, self._mesh.disconnected_at) or error
 
-    def _drain(self, index: int, outcome: RunOutcome) -> None:
+    def _show_late_output(self, index: int, outcome: RunOutcome) -> None:
         """Show output that arrives after the result. The wait is bounded, because the node may have died."""
-        deadline = time.monotonic() + 2.0
+        deadline = time.monotonic() + LATE_OUTPUT_TIMEOUT
         while self.output.count_received(index, outcome.node) < outcome.messages:
             try:
                 self.output.show(self._messages.get(timeout=max(0.0, deadline - time.monotonic())))
@@ -240,17 +246,15 @@ class CellExecution:
                 return
 
     def _show_pending_output(self) -> None:
-        while True:
-            try:
+        with suppress(Empty):
+            while True:
                 self.output.show(self._messages.get_nowait())
-            except Empty:
-                return
 
     def _show_progress(self) -> None:
         now = time.monotonic()
         if now < self._next_progress:
             return
-        self._next_progress = now + (0.5 if self._shown_progress else PROGRESS_INTERVAL)
+        self._next_progress = now + (PROGRESS_INTERVAL if self._shown_progress else FIRST_PROGRESS_INTERVAL)
         self._shown_progress = True
         if self.output.nodes or self._done:
             self._note = ""
@@ -262,7 +266,7 @@ class CellExecution:
     def _explain_pending(self) -> str:
         """Ask the scheduler why the first run has not started."""
         try:
-            response = self._mesh.call_plugin("mesh_why", key=self._tasks.keys[0])
+            response = self._mesh.call_plugin("mesh_why", key=self._graph.keys[0])
         except (OSError, ComputeMeshError, ValueError, KeyError):
             logger.debug("Could not fetch the placement explanation", exc_info=True)
             return ""
@@ -274,13 +278,13 @@ class CellExecution:
         started = [index for index in unfinished if index in self.output.nodes]
         waiting = [index for index in unfinished if index not in self.output.nodes]
         # A chunk with both started and pending runs is interrupted rather than cancelled.
-        busy = {self._tasks.keys[index] for index in started}
-        idle = [self._tasks.runs[index] for index in waiting if self._tasks.keys[index] not in busy]
+        busy = {self._graph.keys[index] for index in started}
+        idle = [self._graph.runs[index] for index in waiting if self._graph.keys[index] not in busy]
         if idle:
             self._client.cancel(idle)
         if busy:
-            interrupt_runs(self._mesh, self._cell.run, sorted(busy))
-        deadline = time.monotonic() + config.get_seconds("notebook.interrupt-grace") + 1.0
+            interrupt_runs(self._mesh, self._cell.submission_id, sorted(busy))
+        deadline = time.monotonic() + config.get_seconds("notebook.interrupt-grace") + KILL_REPORT_TIMEOUT
         remaining = set(started)
         while remaining and time.monotonic() < deadline:
             self._show_pending_output()
@@ -289,7 +293,7 @@ class CellExecution:
             except Empty:
                 continue
             result = self._fetch_result(future)
-            for index in self._tasks.indices[future.key]:
+            for index in self._graph.indices[future.key]:
                 outcome = _select_outcome(result, index)
                 # Short runs in a chunk can finish without sending a start message.
                 if index in remaining or (index not in self._done and isinstance(outcome, RunOutcome)):
@@ -310,8 +314,8 @@ def _select_outcome(result: TaskOutcome, index: int) -> RunOutcome | BaseExcepti
     )
 
 
-def interrupt_runs(mesh: Mesh, run: str, keys: list[str]) -> None:
+def interrupt_runs(mesh: Mesh, submission_id: str, keys: list[str]) -> None:
     """Interrupt tasks, with a signal on the process executor or an asynchronous exception in threads."""
     signaled = mesh.call_plugin("mesh_signal_tasks", keys=keys, action="interrupt") or ()
     if set(keys) - set(signaled):
-        mesh.client.run(interrupt, run, on_error="ignore")
+        mesh.client.run(interrupt, submission_id, on_error="ignore")

@@ -89,6 +89,7 @@ def _translate_dask_error(error: BaseException) -> BaseException:
 
 def _describe_killed_worker(error: KilledWorker) -> str:
     details = " ".join(getattr(error, "__notes__", ())) or f"The last worker was on node {error.last_worker.name}."
+    # The out-of-memory killer sends SIGKILL, so any other signal rules it out.
     memory = " The task may have run out of memory." if "SIGKILL" in details or "SIG" not in details else ""
     return (
         f"Every worker that ran {error.task} died, {error.allowed_failures + 1} in a row. {details}{memory} "
@@ -109,13 +110,12 @@ def _missing_file_hint(error: BaseException, node: str) -> str:
     """Return an upload hint if `error` is about a file that exists locally, otherwise an empty string."""
     if not isinstance(error, FileNotFoundError) or not isinstance(error.filename, str) or not error.filename:
         return ""
-    try:
-        exists = Path(error.filename).exists()
-    except (OSError, ValueError):
-        return ""
-    if not exists:
-        return ""
     name = error.filename
+    try:
+        if not Path(name).exists():
+            return ""
+    except (OSError, ValueError):  # The name is not a usable path on this machine.
+        return ""
     return (
         f"{name} exists locally but not on node {node}. Upload it with `%%mesh --file {shlex.quote(name)}`, "
         f"or for all cells with `mesh.upload({name!r})`."

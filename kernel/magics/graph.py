@@ -73,10 +73,11 @@ class CellGraph:
     ) -> None:
         self._client, self._cell, self._shared = client, cell, shared
         self._items, self._options = items, options
-        self._prefix = f"cell_{hashlib.sha256(cell.source.text.encode()).hexdigest()[:6]}-{cell.run}"
+        # Dask groups tasks by the text before the first hyphen, so auxiliary tasks insert their suffix there.
+        self._prefix = f"cell_{hashlib.sha256(cell.source.text.encode()).hexdigest()[:6]}-{cell.submission_id}"
         self._data: bytes | Future[Any] = shared.data
-        self._submissions = 0
-        self._origin = current_job_label()
+        self._submissions = 0  # Gives resubmitted chunks new keys.
+        self._job_label = current_job_label()
         self._reuse_group = uuid.uuid4().hex
         """Must be unguessable, because tasks of the same reuse group can share a process."""
         self.runs: list[Any] = [None] * len(items)
@@ -113,7 +114,7 @@ class CellGraph:
                 ]
         self.runs = self.outcomes = runs
         if self._cell.keep:
-            with dask.annotate(mesh={}):
+            with dask.annotate(mesh={}):  # Auxiliary tasks must not inherit any requirements.
                 keys = [f"{self._prefix.replace('-', '_outcome-', 1)}-{index}" for index in range(len(runs))]
                 self.outcomes = self._client.map(get_outcome, runs, key=keys, pure=False)
         self.indices = {future.key: (index,) for index, future in enumerate(self.outcomes)}
@@ -123,7 +124,7 @@ class CellGraph:
         """Submit runs again in chunks of `size`, and return their outcome futures."""
         with self._annotate():
             full_chunks, rest = divmod(len(indices), size)
-            return self._submit_chunks(indices, [size] * full_chunks + [rest] * bool(rest))
+            return self._submit_chunks(indices, [size] * full_chunks + ([rest] if rest else []))
 
     def release(self) -> None:
         """Drop the references to all futures and inputs."""
@@ -133,7 +134,7 @@ class CellGraph:
     @contextmanager
     def _annotate(self) -> Iterator[None]:
         reuse = {REUSE_GROUP_ANNOTATION: self._reuse_group} if len(self._items) > 1 else {}
-        with use_job_label(self._origin), dask.annotate(mesh=_build_annotation(self._options), **reuse):
+        with use_job_label(self._job_label), dask.annotate(mesh=_build_annotation(self._options), **reuse):
             yield
 
     def _run_arguments(self, index: int) -> tuple[object, ...]:

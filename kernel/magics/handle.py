@@ -121,6 +121,11 @@ class MeshJob:
             If the job was cancelled.
         MultipleTasksFailedError
             If several runs failed. A single failed run raises its original exception.
+
+        Examples
+        --------
+        >>> job.result(timeout=60)  # doctest: +SKIP
+        [0, 1, 4]
         """
         if not self._done.wait(timeout):
             raise TimeoutError(f"Job {self.number} is still in progress after {timeout:g} s: {self._describe()}")
@@ -145,12 +150,26 @@ class MeshJob:
         """Cancel the job without waiting for it to stop.
 
         Pending runs never start. Active runs are interrupted, and their processes are killed after a grace period.
+
+        Examples
+        --------
+        >>> job.cancel()  # doctest: +SKIP
         """
         if not self.done():
             self._execution.cancel()
 
     def done(self) -> bool:
-        """Return True if the job has finished, failed or been cancelled."""
+        """Check whether the job has finished, failed or been cancelled.
+
+        Returns
+        -------
+        bool
+
+        Examples
+        --------
+        >>> job.done()  # doctest: +SKIP
+        True
+        """
         return self._done.is_set()
 
     @property
@@ -194,6 +213,10 @@ class MeshJob:
         ------
         IndexError
             If the run has not started.
+
+        Examples
+        --------
+        >>> lines = job.output(0).splitlines()  # doctest: +SKIP
         """
         return self._execution.output.log.get_text(run, self.nodes)
 

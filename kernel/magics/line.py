@@ -58,7 +58,6 @@ def run_command(line: str, namespace: Mapping[str, Any] = MappingProxyType({})) 
         )
     _check_argument_count(command, arguments)
     from computemesh.kernel.client.connection import connect, get_mesh
-    from computemesh.kernel.magics.handle import list_cell_jobs
 
     if command == "status":
         return get_mesh()
@@ -69,7 +68,7 @@ def run_command(line: str, namespace: Mapping[str, Any] = MappingProxyType({})) 
     if command == "jobs":
         from computemesh.kernel.client.jobs import jobs
 
-        return JobTable(list_cell_jobs(), jobs())
+        return JobTable(_list_cell_jobs(), jobs())
     if command == "why":
         return get_mesh().why(_resolve_task(command, arguments, namespace))
     if command == "task":
@@ -120,7 +119,7 @@ def _is_future_or_job(value: object) -> bool:
 
     from computemesh.kernel.magics.handle import is_job
 
-    return isinstance(value, Future | list) or is_job(value)
+    return isinstance(value, Future | list) or is_job(value)  # `Mesh.query_task` rejects a list with a hint.
 
 
 def _resolve_job(text: str, namespace: Mapping[str, Any]) -> MeshJob:

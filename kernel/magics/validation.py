@@ -22,7 +22,7 @@ from computemesh.kernel.remote.source import InvalidCellError
 from computemesh.kernel.serialization.blobs import MIN_BLOB_SIZE
 from computemesh.kernel.serialization.modules import find_imports, local_modules_by_value
 from computemesh.kernel.serialization.pickler import Packed, Packer, Part, pack
-from computemesh.kernel.serialization.process_bound import is_database, is_lock
+from computemesh.kernel.serialization.process_bound import is_database, is_threading_object
 from computemesh.utils.formatting import format_size
 
 logger = logging.getLogger(__name__)
@@ -31,8 +31,8 @@ NOTEBOOK_ONLY = frozenset({"In", "Out", "exit", "quit", "get_ipython", "display"
 """Names that IPython defines. They are never sent to a node."""
 INTERACTIVE_BUILTINS = frozenset({"input", "breakpoint"})
 _INTERACTIVE_CALLS = frozenset({"getpass.getpass", "pdb.set_trace", "sys.stdin.readline", "sys.stdin.read"})
-_MAX_SEARCHED_VALUES = 1000
-"""Bounds the time that `locate_error` spends on a large object."""
+_MAX_SEARCHED_VALUES, _MAX_SEARCHED_PER_CONTAINER = 1000, 100
+"""Limits on the search for unserializable members of a large object."""
 
 
 def resolve_inputs(reads: Iterable[str], namespace: Mapping[str, Any]) -> frozenset[str]:
@@ -134,9 +134,10 @@ def _check_total_size(parts: Iterable[Part], limit: int) -> None:
 
 def _size_error(name: str, size: int, total: int, limit: int) -> SerializationError:
     suffix = f" (all inputs: {format_size(total)})" if total != size else ""
+    suggested_limit = format_size(total * 1.1).replace(" ", "")  # The margin covers rounding and pickle overhead.
     return SerializationError(
         f"`{name}` is {format_size(size)}{suffix}, which exceeds the input limit of {format_size(limit)}. Load it "
-        f"inside the cell, send a subset, or raise the limit with `--max-input-size {format_size(total * 1.1)}`."
+        f"inside the cell, send a subset, or raise the limit with `--max-input-size {suggested_limit}`."
     )
 
 
@@ -157,10 +158,9 @@ def check_source(raw: str, text: str, user_names: frozenset[str]) -> None:
             f"{_offending_line(raw)}: magics and shell commands are not supported inside %%mesh. "
             "Move them to a separate cell, or use `subprocess.run([...])`."
         )
-    for name in sorted(INTERACTIVE_BUILTINS & reads - user_names):
-        raise InvalidCellError(_interactive_message(f"{name}()"))
-    call = _find_interactive_call(ast.parse(text))
-    if call:
+    if calls := (INTERACTIVE_BUILTINS & reads) - user_names:
+        raise InvalidCellError(_interactive_message(f"{min(calls)}()"))
+    if call := _find_interactive_call(ast.parse(text)):
         raise InvalidCellError(_interactive_message(f"{call}()"))
 
 
@@ -194,7 +194,7 @@ def locate_error(error: SerializationError, namespace: Mapping[str, Any]) -> Ser
 
 def _explain_process_bound(value: object) -> str:
     """Return why `value` cannot leave this process, or an empty string if it can."""
-    if is_lock(value):
+    if is_threading_object(value):
         return "locks and threads are not serializable. Create it inside the cell."
     if isinstance(value, io.IOBase) and not isinstance(value, io.StringIO | io.BytesIO):
         name = getattr(value, "name", None)
@@ -231,9 +231,9 @@ def _explain_gpu_bound(value: object) -> str:
 def _walk_shallow(value: object) -> Iterator[Any]:
     yield value
     if isinstance(value, list | tuple | set | frozenset):
-        yield from list(value)[:100]
+        yield from list(value)[:_MAX_SEARCHED_PER_CONTAINER]
     elif isinstance(value, dict):
-        yield from list(value.values())[:100]
+        yield from list(value.values())[:_MAX_SEARCHED_PER_CONTAINER]
     torch = sys.modules.get("torch")
     if torch is not None and isinstance(value, torch.nn.Module):
         yield from value.parameters()
@@ -260,9 +260,9 @@ def _walk_members(name: str, value: object) -> Iterator[tuple[str, Any]]:
         seen.add(id(member))
         yield path, member
         if isinstance(member, dict):
-            pending += [(f"{path}[{key!r}]", part) for key, part in list(member.items())[:100]]
+            pending += [(f"{path}[{key!r}]", part) for key, part in list(member.items())[:_MAX_SEARCHED_PER_CONTAINER]]
         elif isinstance(member, list | tuple):
-            pending += [(f"{path}[{index}]", part) for index, part in enumerate(member[:100])]
+            pending += [(f"{path}[{index}]", part) for index, part in enumerate(member[:_MAX_SEARCHED_PER_CONTAINER])]
         elif not isinstance(member, type | types.ModuleType | types.FunctionType):
             attributes = getattr(member, "__dict__", None)
             if isinstance(attributes, dict):

@@ -101,7 +101,7 @@ class NotebookStatus:
     name: str
     output: str
     state: str = "waiting"
-    cell: int = 0
+    cell: int = 0  # Number of completed cells.
     cells: int = 0
     nodes: list[str] = field(default_factory=list)
     """Node of each start, in order."""
@@ -163,7 +163,10 @@ class NotebookBatch:
         on_update: Callable[[], None],
     ) -> None:
         self._items, self._options, self._out, self._on_update = items, options, out, on_update
-        self.rows = [completed.get(item.target) or _initial_status(item) for item in items]
+        self.rows = [
+            completed.get(item.target) or NotebookStatus(item.name, item.target.name, digest=item.digest)
+            for item in items
+        ]
         for row in self.rows:
             row.skipped = row.state == "done"
         self.stop = threading.Event()
@@ -225,6 +228,7 @@ class NotebookBatch:
             elif message["kind"] in ("cell-start", "cell-end"):
                 row.cell = message["cell"] + (message["kind"] == "cell-end")
 
+        # papermill injects one more cell for the parameters.
         row.cells = len(json.loads(item.source.read_text("utf-8"))["cells"]) + bool(self._options.parameters)
         papermill.execute_notebook(
             item.source,
@@ -241,7 +245,6 @@ class NotebookBatch:
         )
 
     def _save_summary(self) -> None:
-
         for name, text in (
             (SUMMARY_FILE, json.dumps({"notebooks": rows_to_dicts(self.rows)}, indent=1)),
             (REPORT_FILE, render_report(self.rows)),
@@ -261,10 +264,6 @@ def format_error(error: BaseException) -> str:
         return f"{first}. {hint}" if hint else first
     first = (str(error).strip().splitlines() or [""])[0]
     return f"{type(error).__name__}: {first}"
-
-
-def _initial_status(item: BatchItem) -> NotebookStatus:
-    return NotebookStatus(item.name, item.target.name, digest=item.digest)
 
 
 def format_counts(rows: Sequence[NotebookStatus]) -> str:
@@ -384,7 +383,7 @@ def run_batch(notebooks: Sequence[Path], out: Path, options: BatchOptions, resum
 
     items = plan_batch(notebooks, out, options.parameters)
     completed = load_completed(out, items) if resume else {}
-    get_mesh()
+    get_mesh()  # Connect first, so that errors and warnings appear before the live display.
     _import_nbformat()
     console = Console()
     signal.signal(signal.SIGTERM, _handle_sigterm)

@@ -25,8 +25,8 @@ class NotebookJob:
 
     notebook: str
     """Notebook document as JSON."""
-    run: str
-    """ID of this execution, which is included in each message on the Dask event `topic`."""
+    submission_id: str
+    """ID that is included in each message on the Dask event `topic`."""
     topic: str
     kernel_name: str
     live_text: bool = False

@@ -12,6 +12,7 @@ import threading
 import time
 import uuid
 import zipfile
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -54,7 +55,7 @@ class NotebookCheckpoint:
     """Index of the cell at which to resume."""
     text: str
     """Notebook document with the outputs so far, as JSON."""
-    state: bytes
+    state: bytes  # The archive written by `kernel_state.save`.
 
     @classmethod
     def from_notebook(cls, notebook: NotebookNode, cell: int, state: bytes) -> NotebookCheckpoint:
@@ -254,8 +255,8 @@ class NotebookMonitor:
 
         if self._state_file is not None:
             job = replace(job, max_state_size=config.get_bytes("notebook.max-checkpoint-size"))
-        kernel_restarts: dict[int, int] = {}
-        node_restarts: dict[int, int] = {}
+        kernel_restarts: Counter[int] = Counter()
+        node_restarts: Counter[int] = Counter()
         with _stop_on_sigterm():
             while True:
                 job = self._prepare_attempt(job)
@@ -263,7 +264,7 @@ class NotebookMonitor:
                     return self._run_attempt(job)
                 except NotebookNodeLostError:
                     cell = self._checkpoint.cell if self._checkpoint else 0
-                    node_restarts[cell] = node_restarts.get(cell, 0) + 1
+                    node_restarts[cell] += 1
                     if node_restarts[cell] > MAX_NODE_RESTARTS:
                         raise TaskInterruptedError(
                             f"Giving up after {MAX_NODE_RESTARTS} restarts: the node was lost again after cell {cell}. "
@@ -271,9 +272,11 @@ class NotebookMonitor:
                         ) from None
                     logger.warning("Resuming the notebook after cell %d", cell)
                 except DeadKernelError as error:
-                    cell = self._checkpoint.cell if self._checkpoint else -1
-                    kernel_restarts[cell] = kernel_restarts.get(cell, 0) + 1
-                    if self._checkpoint is None or kernel_restarts[cell] > MAX_KERNEL_RESTARTS:
+                    if self._checkpoint is None:
+                        raise
+                    cell = self._checkpoint.cell
+                    kernel_restarts[cell] += 1
+                    if kernel_restarts[cell] > MAX_KERNEL_RESTARTS:
                         raise
                     logger.warning("The kernel died (%s). Resuming the notebook after cell %d", error, cell)
 
@@ -290,7 +293,10 @@ class NotebookMonitor:
         for cell in notebook.cells[: self._checkpoint.cell]:
             cell.metadata.papermill["status"] = "completed"
         return replace(
-            job, run=uuid.uuid4().hex[:12], first_cell=self._checkpoint.cell, notebook=nbformat.writes(notebook)
+            job,
+            submission_id=uuid.uuid4().hex[:12],
+            first_cell=self._checkpoint.cell,
+            notebook=nbformat.writes(notebook),
         )
 
     def _run_attempt(self, job: NotebookJob) -> NotebookOutcome:
@@ -302,13 +308,14 @@ class NotebookMonitor:
         client = self._mesh.client
         state = client.scatter(self._checkpoint.state, hash=False) if self._checkpoint is not None else None
         files = to_task_argument(client, self._files)
-        with self._mesh.outputs.subscribe(client, job.run) as messages:
+        with self._mesh.outputs.subscribe(client, job.submission_id) as messages:
             with dask.annotate(mesh={"executor": "process", "speculation": False}):
-                future = client.submit(run_notebook, job, state, files, key=f"notebook-{job.run}", pure=False)
+                future = client.submit(run_notebook, job, state, files, key=f"notebook-{job.submission_id}", pure=False)
             try:
                 while not future.done():
-                    self._receive(messages, 0.2)
-                    self._check_stop()
+                    self._receive(messages, timeout=0.2)
+                    if self._stop.is_set():
+                        raise NotebookInterrupt  # noqa: TRY301
                 outcome: NotebookOutcome = future.result()
             except (KeyboardInterrupt, NotebookInterrupt):
                 self._interrupt(job, future, messages)
@@ -322,8 +329,8 @@ class NotebookMonitor:
                     # The only scattered copy of the state was lost with its node. Resubmit with the local copy.
                     raise NotebookNodeLostError from None
                 raise connection_error or TaskInterruptedError("The notebook was cancelled") from None
-            while self._received < outcome.messages:
-                if not self._receive(messages, 2.0):
+            while self._received < outcome.messages:  # Messages can arrive after the result.
+                if not self._receive(messages, timeout=2.0):
                     break
         if outcome.interrupted:
             raise TaskInterruptedError(f"The notebook was interrupted on node {outcome.node}")
@@ -346,6 +353,7 @@ class NotebookMonitor:
         return True
 
     def _handle_start(self, node: str, permit: str) -> None:
+        """Let an attempt start, unless Dask restarted the task and a checkpoint exists. `permit` is a remote path."""
         if self._node:
             logger.warning("The notebook restarted on node %s (previously on %s)", node, self._node)
         else:
@@ -399,10 +407,6 @@ class NotebookMonitor:
             (address for address, metadata in workers.items() if format_worker_name(metadata["name"]) == self._node), ""
         )
 
-    def _check_stop(self) -> None:
-        if self._stop.is_set():
-            raise NotebookInterrupt
-
     def _interrupt(self, job: NotebookJob, future: Future[Any], messages: SimpleQueue[dict[str, Any]]) -> None:
         """Interrupt the current cell, and collect its partial output if it stops within the grace period."""
         from computemesh.kernel.magics.execution import interrupt_runs
@@ -411,9 +415,9 @@ class NotebookMonitor:
             print("Interrupted: stopping the remote notebook", file=sys.stderr)
         deadline = time.monotonic() + config.get_seconds("notebook.interrupt-grace") + SHUTDOWN_TIMEOUT
         with log_and_suppress(Exception):  # stopping must succeed even if the mesh is unreachable
-            interrupt_runs(self._mesh, job.run, [str(future.key)])
+            interrupt_runs(self._mesh, job.submission_id, [str(future.key)])
             while not future.done() and time.monotonic() < deadline:
-                self._receive(messages, 0.1)
+                self._receive(messages, timeout=0.1)
             if future.done() and future.status == "finished":
                 self._relay.apply_outcome(future.result())
             future.cancel()

@@ -34,7 +34,7 @@ def parse_kernel_command(command: Sequence[str]) -> list[str] | None:
     if not command:
         return None
     same_interpreter = command[0] == sys.executable or PYTHON_COMMAND.fullmatch(command[0])
-    options = [argument for argument in command[1:3] if argument.startswith("-X")]
+    options = [argument for argument in command[1:3] if argument.startswith("-X")]  # Such as -Xfrozen_modules=off.
     rest = list(command[1 + len(options) :])
     if not same_interpreter or rest[:2] != ["-m", "ipykernel_launcher"]:
         return None

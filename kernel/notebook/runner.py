@@ -38,7 +38,7 @@ SAVE_BUDGET_FRACTION = 1 / 3
 """Checkpoints may take `SAVE_BUDGET_SECONDS` plus this fraction of the elapsed time."""
 FETCH_TIMEOUT = 10.0
 """Seconds that the next cell waits for the client to fetch a state. The wait counts toward the budget."""
-START_PERMIT_TIMEOUT = 30.0
+START_PERMIT_TIMEOUT = 30.0  # seconds
 SETUP_MAGICS = ("load_ext", "matplotlib", "config", "autoreload", "aimport", "env", "set_env", "precision")
 """Line magics that are replayed on resume, because their effects are not part of the saved state."""
 
@@ -58,7 +58,7 @@ class _ReportingClient(NotebookClient):
 
     def report(self, **message: Any) -> None:
         """Send a message to the `NotebookMonitor`."""
-        self._emit(self._job.topic, {"run": self._job.run, "number": self.sent, **message})
+        self._emit(self._job.topic, {"run": self._job.submission_id, "number": self.sent, **message})
         self.sent += 1
 
     def run_cells(self, state: bytes | None) -> None:
@@ -207,7 +207,7 @@ def execute(job: NotebookJob, state: bytes | None, files: bytes) -> NotebookOutc
     is recorded in the outputs.
     """
     node = node_name()
-    scope = InterruptScope(job.run)
+    scope = InterruptScope(job.submission_id)
     with (
         tempfile.TemporaryDirectory(prefix="computemesh-notebook-") as directory,
         tempfile.TemporaryDirectory(prefix="computemesh-states-") as state_directory,
@@ -227,7 +227,7 @@ def execute(job: NotebookJob, state: bytes | None, files: bytes) -> NotebookOutc
         client.report(kind="start", node=node, index=0, permit=str(permit) if job.max_state_size else "")
         interrupted = False
         try:
-            with scope.activate(None):
+            with scope.activate(timeout=None):
                 if job.max_state_size:
                     _wait_for_permit(permit)
                 client.run_cells(state)
@@ -282,8 +282,6 @@ def _resolve_kernel_name(name: str) -> str:
 
 
 def _kill_kernel(client: _ReportingClient) -> None:
-    if client.km is None:
-        return
     provisioner = getattr(client.km, "provisioner", None)
     process = getattr(provisioner, "process", None)
     if process is not None and process.poll() is None:

@@ -34,7 +34,7 @@ class _SinkStream(io.TextIOBase):
             self._write_original(text)
         elif text:
             if _process_descriptors is not None:
-                _process_descriptors.drain()
+                _process_descriptors.drain()  # Earlier output of C code must appear first.
             sink.text(self._name, str(text))
         return len(text)
 
@@ -75,12 +75,12 @@ class _SinkStream(io.TextIOBase):
 
 @contextmanager
 def shared_capture() -> Iterator[None]:
-    """Capture the file descriptors once for all runs of a chunk."""
+    """Capture the file descriptors once for all loop items of a task. See `cell.run_chunk`."""
     global _process_descriptors
     if not in_own_process():
         yield
         return
-    # Set the variables before the process state is saved, or every run would appear to change the environment.
+    # Set the environment now. `run_chunk` saves it next, and every run would otherwise appear to change it.
     _configure_plotting(own_process=True)
     _process_descriptors = DescriptorCapture(_write_to_process_sink)
     _process_descriptors.start()

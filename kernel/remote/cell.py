@@ -31,7 +31,7 @@ from computemesh.kernel.serialization.pickler import Packed, module_names, pack,
 from computemesh.runtime.output import current_emitter
 from computemesh.runtime.process_state import SavedProcessState
 
-CHUNK_TIME_LIMIT = 0.6
+CHUNK_TIME_LIMIT = 0.6  # seconds
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,8 +40,8 @@ class CellSpec:
 
     source: CellSource
     names: CellNames
-    run: str
-    """Unique ID of this cell execution."""
+    submission_id: str
+    """ID shared by all runs, which routes their output and interrupts. It is new each time the cell is submitted."""
     topic: str
     """Dask event topic for output."""
     target: str = ""
@@ -60,7 +60,7 @@ class RunOutcome:
 
     index: int
     node: str
-    names: bytes = b""
+    variables: bytes = b""
     """Serialized variables that the run assigned."""
     modules: dict[str, str] = field(default_factory=dict)
     """Module name of each variable that refers to a module."""
@@ -117,10 +117,10 @@ def run_cell(
     """
     node = node_name()
     start_run(index)
-    sink = OutputSink(current_emitter(), cell.topic, cell.run, index, node)
+    sink = OutputSink(current_emitter(), cell.topic, cell.submission_id, index, node)
     if not defer_start:
         sink.start()
-    scope = InterruptScope(cell.run)
+    scope = InterruptScope(cell.submission_id)
     outcome = RunOutcome(index, node)
     failure: BaseException | None = None
     namespace = _create_namespace()
@@ -235,24 +235,22 @@ def _collect_results(
     variables = {name: namespace[name] for name in sorted(names) if name in namespace}
     modules = module_names(variables)
     deleted = tuple(sorted(name for name in cell.names.deletes if name not in namespace))
+    variables = {name: value for name, value in variables.items() if name not in modules}
+    outcome = replace(outcome, modules=modules, deleted=deleted)
     if keep:
         if VALUE_KEY in namespace:
             variables[VALUE_KEY] = namespace[VALUE_KEY]
-        kept, skipped = _pack_separately(
-            {name: variables[name] for name in variables if name not in modules}, namespace
-        )
-        return replace(outcome, kept=kept, modules=modules, skipped=skipped, deleted=deleted)
-    data, skipped = _pack_together({name: variables[name] for name in variables if name not in modules}, namespace)
+        kept, skipped = _pack_separately(variables, namespace)
+        return replace(outcome, kept=kept, skipped=skipped)
+    data, skipped = _pack_together(variables, namespace)
     value, value_display = None, None
     if VALUE_KEY in namespace:
         try:
-            value = _pack_value(namespace[VALUE_KEY], namespace)
+            value = _pack_value(namespace[VALUE_KEY], namespace).data
         except Exception as error:  # custom pickling code can raise anything
             value_display = safe_mime_bundle(namespace[VALUE_KEY])
             skipped = {**skipped, "the last expression's value": first_line(error)}
-    return replace(
-        outcome, names=data, modules=modules, skipped=skipped, value=value, value_display=value_display, deleted=deleted
-    )
+    return replace(outcome, variables=data, skipped=skipped, value=value, value_display=value_display)
 
 
 def _pack_together(variables: dict[str, Any], namespace: dict[str, Any]) -> tuple[bytes, dict[str, str]]:
@@ -283,18 +281,16 @@ def _pack_separately(
     skipped: dict[str, str] = {}
     for name, value in variables.items():
         try:
-            if is_widget(value):
-                raise TypeError(WIDGET_ERROR)  # noqa: TRY301 - reported like a pickling error
-            kept[name] = pack(value, namespace)
+            kept[name] = _pack_value(value, namespace)
         except Exception as error:  # custom pickling code can raise anything
             skipped["the last expression's value" if name == VALUE_KEY else name] = first_line(error)
     return kept, skipped
 
 
-def _pack_value(value: object, namespace: dict[str, Any]) -> bytes:
+def _pack_value(value: object, namespace: dict[str, Any]) -> Packed:
     if is_widget(value):
         raise TypeError(WIDGET_ERROR)
-    return pack(value, namespace).data
+    return pack(value, namespace)
 
 
 @contextmanager
@@ -304,9 +300,8 @@ def _as_main_module(namespace: dict[str, Any]) -> Iterator[None]:
         yield
         return
     original = sys.modules["__main__"]
-    main = types.ModuleType("__main__")
-    # A module's __dict__ is read-only, so delegate attribute lookups instead.
-    main.__class__ = _CellMain
+    # A module's __dict__ cannot be replaced, so delegate attribute lookups instead.
+    main = _CellMain("__main__")
     main.__dict__["_cell"] = namespace
     sys.modules["__main__"] = main
     try:
@@ -332,12 +327,12 @@ class KeptRun:
     """
 
     outcome: RunOutcome
-    names: dict[str, bytes]
+    names: dict[str, bytes]  # Serialized variables.
     needs: dict[str, frozenset[str]]
     """Globals that the functions in each variable depend on."""
 
     def __sizeof__(self) -> int:
-        # Used for Dask's memory accounting.
+        # Dask uses this for memory accounting. The constant is an estimate for the outcome.
         return 1000 + sum(map(len, self.names.values()))
 
 

@@ -35,7 +35,7 @@ class TaskInterrupt(KeyboardInterrupt):
 
 
 def in_own_process() -> bool:
-    """Return whether the current task has a dedicated process, as opposed to a worker thread."""
+    """Return whether the current task has a dedicated process. Only such a task runs in the main thread."""
     return threading.current_thread() is threading.main_thread()
 
 
@@ -48,8 +48,8 @@ def get_shell() -> InteractiveShell | None:
 class InterruptScope:
     """Registration that lets other threads interrupt the current thread, from `activate` until `finish`."""
 
-    def __init__(self, run: str) -> None:
-        self.run = run
+    def __init__(self, submission_id: str) -> None:
+        self.submission_id = submission_id
         self.thread = threading.get_ident()
         self.is_main_thread = in_own_process()
         self.timed_out = False
@@ -64,7 +64,7 @@ class InterruptScope:
             timer.name = "computemesh-timeout"
             timer.start()
         with _scopes_lock:
-            _scopes.setdefault(self.run, set()).add(self)
+            _scopes.setdefault(self.submission_id, set()).add(self)
         try:
             yield
         finally:
@@ -74,12 +74,12 @@ class InterruptScope:
     def finish(self) -> None:
         """Unregister and clear any pending interrupt, so that it cannot hit the thread's next task."""
         with _scopes_lock:
-            scopes = _scopes.get(self.run)
+            scopes = _scopes.get(self.submission_id)
             if scopes is None or self not in scopes:
                 return
             scopes.discard(self)
             if not scopes:
-                del _scopes[self.run]
+                del _scopes[self.submission_id]
             if not self.is_main_thread:
                 ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(self.thread), None)
 
@@ -93,18 +93,18 @@ class InterruptScope:
 
     def _time_out(self) -> None:
         with _scopes_lock:
-            if self in _scopes.get(self.run, ()):
+            if self in _scopes.get(self.submission_id, ()):
                 self.timed_out = True
                 self.interrupt()
 
 
-def interrupt(run: str) -> int:
-    """Interrupt this process's runs with the ID `run`, and return their number.
+def interrupt(submission_id: str) -> int:
+    """Interrupt the runs of a submission in this process, and return their number.
 
     Called through ``Client.run`` for tasks in worker threads. A blocking C call delays the interrupt until it returns.
     """
     with _scopes_lock:
-        scopes = tuple(_scopes.get(run, ()))
+        scopes = tuple(_scopes.get(submission_id, ()))
         for scope in scopes:
             scope.interrupt()
     return len(scopes)
@@ -130,7 +130,7 @@ class RunFiles:
 
     files: tuple[InputFile, ...] = ()
     directories: tuple[str, ...] = ()
-    digest: str = ""
+    digest: str = ""  # Hash of the paths and contents. Worker threads with equal digests share a directory.
 
 
 @contextmanager
@@ -143,7 +143,7 @@ def in_working_directory(files: RunFiles | None) -> Iterator[None]:
     if files is None:
         yield
     elif in_own_process():
-        with _temporary_directory(files) as directory, _change_directory(directory):
+        with _enter_directory(files):
             yield
     else:
         with _shared_directory.use(files):
@@ -221,7 +221,8 @@ class _SharedDirectory:
 
 def _enter_directory(files: RunFiles) -> ExitStack:
     with ExitStack() as stack:
-        stack.enter_context(_change_directory(stack.enter_context(_temporary_directory(files))))
+        directory = stack.enter_context(_temporary_directory(files))
+        stack.enter_context(_change_directory(directory))
         return stack.pop_all()
 
 
@@ -230,8 +231,7 @@ _shared_directory = _SharedDirectory()
 
 def node_name() -> str:
     """Return the name of this node, falling back to the Dask worker name and then the hostname."""
-    name = os.environ.get(NODE_VARIABLE)
-    if name:
+    if name := os.environ.get(NODE_VARIABLE):
         return name
     distributed = sys.modules.get("distributed")
     if distributed is not None:

@@ -15,8 +15,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import cache
 
-_READ_SIZE = 65_536
-_LINE_BUFFERED = 1
+_READ_SIZE = 65_536  # The default capacity of a pipe on Linux, in bytes.
+_LINE_BUFFERED = 1  # _IOLBF in <stdio.h>
 
 
 class DescriptorCapture:
@@ -28,7 +28,7 @@ class DescriptorCapture:
         self._saved: dict[int, int] = {}
         self._pipes: dict[int, str] = {}
         self._decoders: dict[str, codecs.IncrementalDecoder] = {}
-        self._wake = os.pipe()
+        self._wake = os.pipe()  # A write to this pipe stops the reader thread.
         self._reader = threading.Thread(target=self._read, name="cell-descriptors", daemon=True)
 
     def start(self) -> None:
@@ -63,7 +63,7 @@ class DescriptorCapture:
             os.dup2(saved, descriptor)
             os.close(saved)
         os.write(self._wake[1], b".")
-        self._reader.join(5.0)
+        self._reader.join(timeout=5.0)
         self.drain()
         # Do not wait for EOF: a leftover subprocess may hold the write ends until the task process exits.
         for pipe in (*self._pipes, *self._wake):

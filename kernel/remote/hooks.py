@@ -120,7 +120,6 @@ def _replace_display_functions() -> None:
 
 
 def _dispatch_on_sink(original: Callable[..., Any], replacement: Callable[..., Any]) -> Callable[..., Any]:
-
     @functools.wraps(original)
     def wrapper(*args: Any, **kwargs: Any) -> Any:
         return (original if current_sink() is None else replacement)(*args, **kwargs)
@@ -157,7 +156,6 @@ def patch_warnings() -> None:
         file: TextIO | None = None,
         line: str | None = None,
     ) -> None:
-
         sink = current_sink()
         if sink is None or file is not None:
             original(message, category, filename, lineno, file, line)
@@ -188,7 +186,6 @@ def patch_widgets() -> None:
 
 
 def _replace_comms() -> None:
-
     comm: Any = sys.modules["comm"]
     original = comm.create_comm
 

@@ -1,8 +1,9 @@
 """Buffering and sending of a run's output.
 
-Each message is a Dask event with the keys ``run`` (cell execution ID), ``index`` (run index), ``number`` (sequence
-number) and ``kind``: start, text, display, widget, clear, warning, note or progress. The process executor adds
-``duplicate_node`` for duplicate attempts, and ``position`` (process ID, position, node) for migratable processes.
+Each message is a Dask event with the keys ``run`` (submission ID), ``index`` (run index), ``number`` (sequence number)
+and ``kind``: start, text, display, widget, clear, warning, note or progress. The process executor adds
+``duplicate_node`` for duplicate attempts, and ``position`` (process ID, message counter, node) for migratable
+processes.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
+from itertools import groupby
 from typing import Any
 
 from computemesh.kernel.remote.mime import WIDGET_MIME_TYPE, format_mime
@@ -35,13 +37,13 @@ class OutputSink:
     """Thread-safe buffer that sends the output of one run to the client in batches."""
 
     def __init__(
-        self, emit: Callable[[str, Mapping[str, Any]], None], topic: str, run: str, index: int, node: str
+        self, emit: Callable[[str, Mapping[str, Any]], None], topic: str, submission_id: str, index: int, node: str
     ) -> None:
         self._emit = emit
         self._node = node
         self.pid = os.getpid()
         self._topic = topic
-        self._header = {"run": run, "index": index}
+        self._header = {"run": submission_id, "index": index}
         self._lock = threading.RLock()
         self._pending: list[tuple[str, str]] = []
         self._characters = 0
@@ -61,7 +63,9 @@ class OutputSink:
     def start(self) -> None:
         """Send the start message, unless it has been sent already."""
         with self._lock:
-            self._send_start()
+            if not self._start_sent:
+                self._start_sent = True
+                self._put({"kind": "start", "node": self._node})
 
     def send(self, message: dict[str, Any]) -> None:
         """Flush buffered output, then send `message`."""
@@ -161,20 +165,16 @@ class OutputSink:
         if not self._pending:
             return
         pending, self._pending, self._characters = self._pending, [], 0
-        for stream, text in _merge_adjacent(pending):
+        for stream, writes in groupby(pending, key=lambda write: write[0]):
+            text = "".join(piece for _, piece in writes)
             for start in range(0, len(text), BATCH_CHARACTERS):
                 part = text[start : start + BATCH_CHARACTERS]
                 self._put({"kind": "text", "stream": stream, "text": part, "offset": self._offsets[stream]})
                 self._offsets[stream] += len(part)
         self._sent_at = time.monotonic()
 
-    def _send_start(self) -> None:
-        if not self._start_sent:
-            self._start_sent = True
-            self._put({"kind": "start", "node": self._node})
-
     def _put(self, message: dict[str, Any]) -> None:
-        self._send_start()
+        self.start()
         self._emit(self._topic, {**self._header, "number": self.sent, **message})
         self.sent += 1
 
@@ -202,16 +202,6 @@ def use_sink(sink: OutputSink, all_threads: bool) -> Iterator[None]:
         if all_threads:
             _process_sink = None
         _sink.reset(token)
-
-
-def _merge_adjacent(pending: list[tuple[str, str]]) -> list[tuple[str, str]]:
-    merged: list[tuple[str, list[str]]] = []
-    for stream, text in pending:
-        if merged and merged[-1][0] == stream:
-            merged[-1][1].append(text)
-        else:
-            merged.append((stream, [text]))
-    return [(stream, "".join(pieces)) for stream, pieces in merged]
 
 
 def _estimate_size(data: Mapping[str, Any]) -> int:

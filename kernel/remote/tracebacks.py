@@ -60,12 +60,10 @@ def capture_failure(error: BaseException, source: CellSource, node: str, namespa
         chained = RemoteFailure(
             type(cause).__name__,
             _format_message(cause),
-            "",
-            b"",
-            _extract_frames(cause.__traceback__, source),
-            (),
-            None,
-            chain_message,
+            node="",
+            exception=b"",
+            frames=_extract_frames(cause.__traceback__, source),
+            chain_message=chain_message,
         )
     return RemoteFailure(
         type(error).__name__,
@@ -122,7 +120,7 @@ def format_traceback(failure: RemoteFailure, format_filename: Callable[[str], st
     lines: list[str] = []
     if failure.cause is not None:
         lines = [*format_traceback(failure.cause, format_filename), "", failure.cause.chain_message, ""]
-    lines += ["-" * 75, f"{failure.type_name:<42}Traceback (most recent call last)"]
+    lines += ["-" * 75, f"{failure.type_name:<42}Traceback (most recent call last)"]  # IPython's header layout
     for frame in failure.frames:
         title = format_filename(frame.file)
         location = f"File {title}:{frame.line}" if title == frame.file else f"{title}, line {frame.line}"

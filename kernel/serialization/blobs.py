@@ -32,7 +32,7 @@ class Blob:
         return Blob, (content, self.writable)
 
     def __sizeof__(self) -> int:
-        # Dask uses this for memory accounting.
+        # Dask uses this for memory accounting. The constant is an estimate for the object itself.
         return 100 + memoryview(self.content).nbytes
 
     def __repr__(self) -> str:

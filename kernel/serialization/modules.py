@@ -44,7 +44,7 @@ MAX_BUNDLES = 8
 IGNORED_DIRECTORIES = frozenset({"__pycache__", ".git", ".ipynb_checkpoints", "node_modules", ".venv"})
 
 _registry_lock = threading.RLock()
-_registry_depth = 0
+_by_value_active = False
 _bundle_lock = threading.Lock()
 _active: dict[str, tuple[str, str]] = {}
 """The digest and directory of the bundle that provides each top-level module."""
@@ -89,9 +89,9 @@ def local_modules_by_value() -> Iterator[None]:
 
     The scan takes about a millisecond. Nested blocks skip it, so wrap a series of calls in one outer block.
     """
-    global _registry_depth  # cloudpickle's registry is also global.
+    global _by_value_active  # cloudpickle's registry is also global.
     with _registry_lock:
-        if _registry_depth:
+        if _by_value_active:
             yield
             return
         registered = []
@@ -100,11 +100,11 @@ def local_modules_by_value() -> Iterator[None]:
             if module.__name__ not in preexisting:
                 cloudpickle.register_pickle_by_value(module)
                 registered.append(module)
-        _registry_depth += 1
+        _by_value_active = True
         try:
             yield
         finally:
-            _registry_depth -= 1
+            _by_value_active = False
             for module in registered:
                 # The registry may have changed, for example after a module was reloaded.
                 if module.__name__ in cloudpickle.list_registry_pickle_by_value():
@@ -242,16 +242,16 @@ def _extract_bundle(digest: str, files: tuple[tuple[str, bytes], ...]) -> str:
             raise ValueError(f"The module path {path!r} is outside the bundle.")
         target.parent.mkdir(parents=True, exist_ok=True)
         target.write_bytes(content)
+    if not _directories:
+        atexit.register(_remove_bundles)
     _directories[digest] = str(directory)
     _prune_bundles()
     return str(directory)
 
 
 def _prune_bundles() -> None:
-    if len(_directories) == 1:
-        atexit.register(_remove_bundles)
     in_use = {directory for _, directory in _active.values()}
-    for digest, directory in list(_directories.items())[:-1]:
+    for digest, directory in list(_directories.items())[:-1]:  # The newest bundle is about to be activated.
         if len(_directories) > MAX_BUNDLES and directory not in in_use:
             shutil.rmtree(_directories.pop(digest), ignore_errors=True)
 
@@ -291,7 +291,7 @@ def find_imports(code: CodeType) -> frozenset[str]:
 
 def has_imports(code: CodeType) -> bool:
     """Return whether `code` itself contains an import. This is much faster than disassembling it."""
-    return dis.opmap["IMPORT_NAME"] in code.co_code[::2]
+    return dis.opmap["IMPORT_NAME"] in code.co_code[::2]  # Opcodes and their arguments alternate.
 
 
 def _is_relative(preceding: Sequence[dis.Instruction]) -> bool:

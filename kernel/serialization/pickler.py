@@ -120,13 +120,12 @@ class Packer:
     def finish(self, *, named: bool) -> Packed:
         """Return all parts and their dependencies."""
         pickler = self._pickler
-        imports = frozenset(pickler.imports)
         return Packed(
             tuple(self._parts),
             self.required_globals,
             tuple(pickler.futures),
             named=named,
-            imports=imports,
+            imports=frozenset(pickler.imports),
             copied_globals=frozenset(pickler.copied_globals),
             mutable_globals=frozenset(pickler.mutable_globals),
         )
@@ -237,7 +236,7 @@ class _NamespacePickler(cloudpickle.Pickler):
             self.futures.append(obj)
             return _resolve_future, (len(self.futures) - 1,)
         reduction = super().reducer_override(obj)
-        if type(obj) is FunctionType and reduction is not NotImplemented:
+        if type(obj) is FunctionType and reduction is not NotImplemented:  # Pickled by value, with its globals.
             used = referenced_globals(obj.__code__)
             self.copied_globals |= used
             self.mutable_globals |= assigned_globals(obj.__code__)
@@ -271,7 +270,7 @@ def _reduce_function(function: FunctionType) -> tuple[object, ...]:
 def _read_cell(cell: CellType) -> tuple[object, ...]:
     try:
         return (cell.cell_contents,)
-    except ValueError:
+    except ValueError:  # The closure variable is unassigned.
         return ()
 
 

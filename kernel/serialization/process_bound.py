@@ -22,7 +22,7 @@ _THREADING_TYPES = (
 )
 
 
-def is_lock(value: object) -> bool:
+def is_threading_object(value: object) -> bool:
     """Return whether a value is a thread or a synchronization primitive."""
     return isinstance(value, _THREADING_TYPES)
 

@@ -17,10 +17,10 @@ import cloudpickle
 class _DeferredFunction:
     """A placeholder that forwards calls to a function that is assigned later."""
 
+    function: Callable[..., Any]
+
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         return self.function(*args, **kwargs)
-
-    function: Callable[..., Any]
 
 
 def reduce_wrapper(value: object) -> tuple[object, ...] | None:
@@ -58,6 +58,7 @@ def _fill_cache(cache: Any, state: tuple[Any, Mapping[str, Any]]) -> None:
     vars(cache).update(attributes)
 
 
+# `singledispatch` returns plain functions, which can be recognized only by their shared code object.
 _DISPATCHER: Any = functools.singledispatch(_DeferredFunction())
 
 

@@ -203,7 +203,9 @@ def test_upload_memory_use(mesh):
 
 def test_size_checked_before_pickling():
     before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-    with pytest.raises(SerializationError, match=r"`big` is 2.* exceeds the input limit of 100.*--max-input-size"):
+    with pytest.raises(
+        SerializationError, match=r"`big` is 2.* exceeds the input limit of 100.*--max-input-size 220MB"
+    ):
         pack_names({"big", "small"}, {"big": np.zeros(25_000_000), "small": 1}, 100_000_000)
     assert resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before < 100_000
     with pytest.raises(SerializationError, match=r"`rows`.*--max-input-size"):
