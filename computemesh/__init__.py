@@ -53,7 +53,7 @@ def _create_loader() -> Callable[[str], object]:
 
     from computemesh.kernel.integrations.joblib_hook import register_when_imported
 
-    register_when_imported()
+    register_when_imported()  # Adds the mesh backend to joblib, if and when the user imports joblib.
     load, _, _ = lazy_loader.attach_stub(__name__, __file__)
     return load
 

@@ -20,13 +20,14 @@ import computemesh
 from computemesh import config
 from computemesh.exceptions import ConfigurationError, DriverError
 from computemesh.net.api_client import DriverClient
-from computemesh.sandbox.scheduler import ISOLATING
+from computemesh.sandbox.scheduler import ISOLATING_LAYERS
 from computemesh.security.dask_tls import client_security
 from computemesh.testing import MeshHarness
 from computemesh.utils.formatting import format_count
 
 CONNECT_TIMEOUT = 30.0
 DRAIN_TIMEOUT = 600.0
+MIN_NODE_MEMORY_MB = 256
 SETTINGS = {
     # A file in the working directory must not shadow a module of the driver or an agent.
     "PYTHONSAFEPATH": "1",
@@ -88,8 +89,8 @@ class LocalMesh:
         config.validate()
         _check_count("n_nodes", n_nodes, minimum=0)
         _check_count("threads_per_node", threads_per_node, minimum=1)
-        share = 1 / n_nodes if n_nodes else min(1, threads_per_node / CPU_COUNT)
-        memory, writable = _parse_memory(memory_limit, share), _resolve_directories(shared_directories)
+        auto_memory_share = 1 / n_nodes if n_nodes else min(1, threads_per_node / CPU_COUNT)
+        memory, writable = _parse_memory(memory_limit, auto_memory_share), _resolve_directories(shared_directories)
         self.status = Status.starting
         self._nodes: list[str] = []
         self._numbers = itertools.count(1)
@@ -164,7 +165,7 @@ class LocalMesh:
         """
         self._check_open()
         _check_count("n", n, minimum=0)
-        self._nodes = self.nodes
+        self._nodes = self.nodes  # Forget the nodes whose agents have exited.
         while len(self._nodes) > n:
             if n:
                 # Scattered data cannot be recomputed, so results move to the remaining nodes first.
@@ -246,7 +247,7 @@ class LocalMesh:
             scheduler_sandbox = self._harness.api.status().scheduler_sandbox
             if nodes:
                 sandbox = self._harness.node(nodes[0])["info"]["sandbox"].partition(" ")[0]
-                isolated = sandbox in ISOLATING and scheduler_sandbox in ISOLATING
+                isolated = sandbox in ISOLATING_LAYERS and scheduler_sandbox in ISOLATING_LAYERS
                 summary += f", sandbox: {sandbox}" if isolated else ", unsandboxed"
         except DriverError:
             summary += ", driver unreachable"
@@ -266,8 +267,10 @@ def _parse_memory(value: str | int, share: float) -> int:
         size = int(MEMORY_LIMIT * share if value == "auto" else parse_bytes(value))
     except (AttributeError, ValueError):
         size = 0
-    if size < 256_000_000:
-        raise ConfigurationError(f"Invalid memory_limit={value!r}. Use a size of at least 256MB, such as '2GB'.")
+    if size < MIN_NODE_MEMORY_MB * 10**6:
+        raise ConfigurationError(
+            f"Invalid memory_limit={value!r}. Use a size of at least {MIN_NODE_MEMORY_MB}MB, such as '2GB'."
+        )
     return size
 
 

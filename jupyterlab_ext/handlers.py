@@ -85,7 +85,7 @@ class ActionsProxyHandler(APIHandler):
         try:
             request = self.get_json_body() or {}
             path, body = to_driver_request(request)
-            self._track_activity = "action" in request
+            self._track_activity = "action" in request  # A click counts as activity, but polling for details does not.
             client = DriverClient(find_identity(home_directory(None)), timeout=ACTION_TIMEOUT)
             self.finish(await run_in_daemon_thread(lambda: client.post(path, body)))
         except ComputeMeshError as error:

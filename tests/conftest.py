@@ -13,7 +13,7 @@ import dask
 import pytest
 from hypothesis import settings
 
-from computemesh.sandbox.scheduler import ISOLATING
+from computemesh.sandbox.scheduler import ISOLATING_LAYERS
 from computemesh.testing.migration_service import private_migration_service
 from tests.sandboxes import available_sandboxes
 
@@ -30,7 +30,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    if item.get_closest_marker("sandbox") and not set(ISOLATING) & set(available_sandboxes()):
+    if item.get_closest_marker("sandbox") and not set(ISOLATING_LAYERS) & set(available_sandboxes()):
         pytest.skip("neither bubblewrap nor Landlock works on this machine")
 
 

@@ -1,19 +1,15 @@
 """The ``mesh chaos`` command. Heavy imports are deferred because ``mesh --help`` loads this module."""
 
-from __future__ import annotations
-
 import sys
-from collections.abc import Iterable
-from typing import TYPE_CHECKING, TypeVar
+from random import randrange
+from typing import TypeVar
 
 import click
 
 from computemesh.chaos.schedule import Fault
+from computemesh.chaos.workloads import WORKLOADS, Workload
 from computemesh.exceptions import ConfigurationError
 from computemesh.utils.cli_options import with_json
-
-if TYPE_CHECKING:
-    from computemesh.chaos.workloads import Workload
 
 T = TypeVar("T")
 
@@ -32,7 +28,7 @@ def commands() -> None:
     "--workload",
     default="",
     metavar="NAMES",
-    help="Comma-separated workloads: map-reduce, join, tree, loops, migration.  [default: all]",
+    help=f"Comma-separated workloads: {', '.join(WORKLOADS)}.  [default: all]",
 )
 @click.option(
     "--min-healthy", type=click.IntRange(0), default=1, show_default=True, help="Minimum number of healthy nodes."
@@ -46,10 +42,7 @@ def chaos(
     Inject faults while workloads run, and check their results. Existing meshes are not affected. Network and disk
     faults require root. If a check fails, the exit status is 1 and the logs are kept.
     """
-    from random import randrange
-
     from computemesh.chaos.session import ChaosConfig, run_chaos
-    from computemesh.chaos.workloads import WORKLOADS
     from computemesh.testing import network
 
     if min_healthy >= nodes:
@@ -58,10 +51,8 @@ def chaos(
         nodes=nodes,
         minutes=minutes,
         seed=randrange(10_000) if seed is None else seed,
-        faults=_supported_faults(
-            _parse_choices(only, {fault.value: fault for fault in Fault}, "--only"), only, network.unavailable_reason()
-        ),
-        workloads=_installed_workloads(_parse_choices(workload, WORKLOADS, "--workload"), workload),
+        faults=_select_faults(only, network.unavailable_reason()),
+        workloads=_select_workloads(workload),
         min_healthy=min_healthy,
         use_namespaces=not network.unavailable_reason(),
     )
@@ -77,11 +68,11 @@ def _parse_choices(text: str, choices: dict[str, T], option: str) -> tuple[T, ..
     return tuple(choices[name] for name in names) or tuple(choices.values())
 
 
-def _supported_faults(faults: Iterable[Fault], option_value: str, reason: str) -> tuple[Fault, ...]:
-    """Skip the faults that need network namespaces if there is a `reason` why those are unavailable."""
+def _select_faults(option_value: str, reason: str) -> tuple[Fault, ...]:
+    """Parse ``--only``. Skip faults that need network namespaces if there is a `reason` why those are unavailable."""
     from computemesh.chaos.faults import PRIVILEGED_FAULTS
 
-    selected = tuple(faults)
+    selected = _parse_choices(option_value, {fault.value: fault for fault in Fault}, "--only")
     skipped = [fault for fault in selected if fault in PRIVILEGED_FAULTS] if reason else []
     if not skipped:
         return selected
@@ -91,9 +82,9 @@ def _supported_faults(faults: Iterable[Fault], option_value: str, reason: str) -
     return tuple(fault for fault in selected if fault not in skipped)
 
 
-def _installed_workloads(workloads: Iterable[Workload], option_value: str) -> tuple[Workload, ...]:
-    """Skip workloads with missing dependencies, or fail if the user selected them explicitly."""
-    selected = tuple(workloads)
+def _select_workloads(option_value: str) -> tuple[Workload, ...]:
+    """Parse ``--workload``. Skip workloads with missing dependencies, or fail if the user named them."""
+    selected = _parse_choices(option_value, WORKLOADS, "--workload")
     for workload in selected:
         if workload.missing_modules:
             text = (

@@ -66,7 +66,7 @@ class ChaosMesh(MeshHarness):
     def _unmount(self, name: str) -> None:
         self.kill(name)
         logs = self.get_home(name) / "logs"
-        if logs.is_dir():
+        if logs.is_dir():  # The logs would disappear with the tmpfs.
             shutil.copytree(logs, self.directory / "logs" / name, dirs_exist_ok=True)
         _run("umount", "-l", str(self.get_home(name)))
 

@@ -1,6 +1,7 @@
 """Fault implementations.
 
-Each fault is a context manager that injects the fault, yields a description of it, and reverts it on exit.
+Each fault is a context manager that injects the fault, yields a description of it, and reverts it on exit. `variant` is
+one of the strings in `computemesh.chaos.schedule.FAULT_SPECS`, such as ``"worker"`` or ``"20 ms"``.
 """
 
 from __future__ import annotations

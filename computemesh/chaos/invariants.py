@@ -9,7 +9,6 @@ import re
 from collections.abc import Iterable, Iterator
 from operator import attrgetter
 from pathlib import Path
-from typing import Any
 
 from distributed import Client, Scheduler
 from distributed.scheduler import TaskState
@@ -37,7 +36,7 @@ PLUGIN_TASK_INDEXES = (
     "lifecycle.migration.snapshots.by_key",
 )
 """Attributes of the scheduler plugin that must be empty when there are no tasks."""
-MAX_REPORTED = 5
+MAX_LISTED = 5  # Number of leaks that one message lists.
 
 
 def find_leaked_state(dask_scheduler: Scheduler) -> list[str]:
@@ -55,8 +54,8 @@ def find_leaked_state(dask_scheduler: Scheduler) -> list[str]:
 
 def migratable_tasks(dask_scheduler: Scheduler) -> list[str]:
     """Return the keys of the tasks that run in migratable processes."""
-    plugin: Any = dask_scheduler.plugins["computemesh"]  # This package must not import the plugin.
-    return [str(key) for key in plugin.lifecycle.migration.migratable]
+    migratable = attrgetter("lifecycle.migration.migratable")(dask_scheduler.plugins["computemesh"])
+    return [str(key) for key in migratable]
 
 
 def dump_scheduler(dask_scheduler: Scheduler) -> str:
@@ -87,8 +86,8 @@ def check_scheduler_empty(client: Client) -> str:
     try:
         wait_for(is_empty, "an empty scheduler", CLEANUP_TIMEOUT)
     except WaitTimeoutError:
-        more = f", and {len(problems) - MAX_REPORTED} more" if len(problems) > MAX_REPORTED else ""
-        return f"leaked state {CLEANUP_TIMEOUT:g} s after the last result: {'; '.join(problems[:MAX_REPORTED])}{more}"
+        more = f", and {len(problems) - MAX_LISTED} more" if len(problems) > MAX_LISTED else ""
+        return f"leaked state {CLEANUP_TIMEOUT:g} s after the last result: {'; '.join(problems[:MAX_LISTED])}{more}"
     return ""
 
 

@@ -196,7 +196,7 @@ class ChaosRunner:
             number += 1
             start_log = self._mesh.shared / f"{workload.name}-{number}"
             start_log.touch()
-            start_log.chmod(0o666)
+            start_log.chmod(0o666)  # Tasks may run under another user ID.
             start = time.monotonic()
             problem = self._run_round(client, workload, start_log, stats)
             text = f"round {number}: {problem or 'passed'}, {time.monotonic() - start:.1f} s"

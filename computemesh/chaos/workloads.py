@@ -10,9 +10,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from functools import reduce
 from importlib.util import find_spec
-from operator import add
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -20,11 +18,12 @@ if TYPE_CHECKING:
     import pandas as pd
     from distributed import Client, Future
 
-PARTS, PART_SECONDS = 24, 0.15
-ROWS, PARTITIONS = 4_000, 6
-LEAVES = 32
-LOOPS, ITEMS, ITEM_SECONDS = 2, 150, 0.08
-MIGRATING_TASKS, STEPS = 2, 120
+# Size of one round of each workload
+PARTS, PARTS_PER_GROUP, PART_SECONDS = 24, 6, 0.15  # map-reduce
+ROWS, PARTITIONS = 4_000, 6  # join
+LEAVES = 32  # tree
+LOOPS, ITEMS, ITEM_SECONDS = 2, 150, 0.08  # loops
+MIGRATING_TASKS, STEPS = 2, 120  # migration
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,18 +71,19 @@ def count_part(start_log: str, number: int) -> Counter[int]:
 
 def merge_counts(parts: Iterable[Counter[int]]) -> Counter[int]:
     """Sum the counters."""
-    return reduce(add, parts, Counter())
+    return sum(parts, Counter())
 
 
 def map_reduce(client: Client, start_log: str) -> WorkloadRound:
     """Map over the parts, then reduce in two levels."""
     parts = client.map(count_part, [start_log] * PARTS, range(PARTS), pure=False)
-    groups = [client.submit(merge_counts, parts[first : first + 6], pure=False) for first in range(0, PARTS, 6)]
+    starts = range(0, PARTS, PARTS_PER_GROUP)
+    groups = [client.submit(merge_counts, parts[start : start + PARTS_PER_GROUP], pure=False) for start in starts]
     return WorkloadRound(client.submit(merge_counts, groups, pure=False), Counter(range(PARTS)), PARTS)
 
 
 def make_partition(number: int, start_log: str, first_task: int, factor: int) -> pd.DataFrame:
-    """Return one DataFrame partition."""
+    """Return a partition with a column of `factor` times the key. `first_task` offsets its ID in the start log."""
     import pandas as pd
 
     record_start(start_log, first_task + number)

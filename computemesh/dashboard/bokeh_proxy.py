@@ -131,6 +131,7 @@ class PlotSocket(websocket.WebSocketHandler):
         try:
             self._upstream = await (await self.plots()).connect(args[0], getattr(self, "_subprotocols", []))
         except ComputeMeshError as error:
+            # 1011 means "internal error". A close reason is limited to 123 bytes of UTF-8.
             self.close(1011, str(error).encode()[:120].decode(errors="ignore"))
             return
         self._forward_task = asyncio.create_task(self._forward(self._upstream))

@@ -20,8 +20,7 @@ from computemesh.protocol.dashboard import Subscribe
 
 logger = logging.getLogger(__name__)
 
-MAX_TOPICS = 20
-"""Maximum number of topics per subscriber."""
+MAX_TOPICS_PER_SUBSCRIBER = 20
 
 
 class Subscriber:
@@ -106,7 +105,7 @@ class Broadcaster:
 
     def set_topics(self, subscriber: Subscriber, topics: Iterable[str]) -> None:
         """Replace a subscriber's topics, and send the cached message of each added topic."""
-        selected = frozenset(list(topics)[:MAX_TOPICS])
+        selected = frozenset(list(topics)[:MAX_TOPICS_PER_SUBSCRIBER])
         new, subscriber.topics = selected - subscriber.topics, selected
         self._drop_unused_topics()
         for topic in sorted(new & self._latest.keys()):

@@ -23,7 +23,6 @@ from computemesh.exceptions import (
 )
 from computemesh.net.address import driver_url
 from computemesh.net.api_client import DriverClient
-from computemesh.protocol.base import Message
 from computemesh.protocol.codec import decode, encode
 from computemesh.protocol.dashboard import (
     FEED_VERSION,
@@ -83,7 +82,7 @@ class FeedClient:
     def unsubscribe(self, subscriber: Subscriber) -> None:
         """Remove a subscriber, and close the connection if it was the last one."""
         self._broadcaster.unsubscribe(subscriber)
-        if self._broadcaster:
+        if len(self._broadcaster) > 0:
             self._send_topics()
         else:
             self.close()
@@ -101,9 +100,6 @@ class FeedClient:
 
     def _snapshot(self) -> bytes:
         return encode(self._notice or self._state.snapshot())
-
-    def _broadcast(self, message: Message) -> None:
-        self._broadcaster.broadcast(encode(message))
 
     async def _run(self) -> None:
         delay = self._retry_delay
@@ -138,14 +134,14 @@ class FeedClient:
             )
         self._state = apply_feed_message(self._state, message)
         self._notice = None
-        self._broadcast(message)
+        self._broadcaster.broadcast(encode(message))
 
     def _report_error(self, error: ComputeMeshError) -> None:
         notice = FeedNotice(kind=_notice_kind(error), text=str(error))
         if notice != self._notice:
             logger.info("%s", error)
             self._notice = notice
-            self._broadcast(notice)
+            self._broadcaster.broadcast(encode(notice))
 
 
 def _notice_kind(error: ComputeMeshError) -> str:
@@ -177,7 +173,7 @@ async def _read_feed(
         on_connect(connection)
         while (text := await connection.read_message()) is not None:
             yield decode(text, FeedMessage)
-        if connection.close_reason:
+        if connection.close_reason:  # Such as a revoked certificate.
             raise AuthenticationError(connection.close_reason)
         raise DriverUnreachableError(f"The driver at {identity.driver} closed the connection. It may be restarting.")
     finally:
@@ -190,7 +186,7 @@ async def _diagnose_failure(identity: Identity, error: Exception) -> ComputeMesh
     try:
         await asyncio.to_thread(client.get, FEED_PATH)
     except RequestRejectedError as rejection:
-        if rejection.status in (403, 404):
+        if rejection.status in (403, 404):  # A working WebSocket route rejects plain HTTPS too, with status 400.
             return rejection
     except ComputeMeshError as reason:
         return reason

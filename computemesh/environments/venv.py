@@ -75,7 +75,7 @@ def _install_debian_pip(python: Path, log: Callable[[str], None]) -> bool:
         for part in ("lists/partial", "cache/archives/partial"):
             Path(directory, part).mkdir(parents=True)
         apt_options = ["-o", f"Dir::State::lists={directory}/lists", "-o", f"Dir::Cache={directory}/cache"]
-        apt_options += ["-o", "APT::Sandbox::User=root"]
+        apt_options += ["-o", "APT::Sandbox::User=root"]  # The default user, _apt, cannot enter this directory.
         if not _run_quietly("apt-get", "download", "python3-pip-whl", directory=directory):
             _run_quietly("apt-get", *apt_options, "update", directory=directory)
             _run_quietly("apt-get", *apt_options, "download", "python3-pip-whl", directory=directory)

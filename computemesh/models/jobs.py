@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from dataclasses import asdict, dataclass
 
 CELL_FILENAME_PREFIX = "computemesh cell "
-"""Marks the source code entry of a graph that identifies the submitting cell. Its code is the cell's first line."""
+"""Dask sends source code entries with each graph. An entry with this filename prefix names the submitting cell."""
 DATASET_PREFIX = "computemesh-job "
 """Marks the published dataset of a detached job."""
 
@@ -23,7 +23,7 @@ def find_source_cell(code: Iterable[object]) -> tuple[str, str]:
 
 @dataclass(frozen=True, slots=True)
 class DetachedJobRecord:
-    """Metadata of a job that outlives its notebook. Times are seconds since the epoch."""
+    """Metadata of a `computemesh.Job` of `count` tasks that outlives its notebook. Times are Unix timestamps."""
 
     id: str
     user: str
@@ -44,7 +44,7 @@ def parse_job_record(dataset: object) -> DetachedJobRecord | None:
     if not isinstance(dataset, str) or not dataset.startswith(DATASET_PREFIX):
         return None
     try:
-        fields = json.loads(dataset[len(DATASET_PREFIX) :])
+        fields = json.loads(dataset.removeprefix(DATASET_PREFIX))
         return DetachedJobRecord(
             str(fields["id"]), str(fields["user"]), str(fields["kind"]), str(fields["title"]), int(fields["count"]),
             float(fields["created_at"]), float(fields["expires_at"]),

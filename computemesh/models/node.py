@@ -121,7 +121,7 @@ class NodeInfo:
 
 @dataclass(frozen=True, slots=True)
 class TaskAllowlist:
-    """The tasks that an owner allows on a node. A field of None allows any value. False if all tasks are allowed."""
+    """The tasks that an owner allows on a node. None allows any value. An instance without restrictions is falsy."""
 
     users: tuple[str, ...] | None = None
     pools: tuple[str, ...] | None = None
@@ -161,7 +161,7 @@ class Sample:
     """Highest sensor reading in °C."""
     input_age: float | None = None
     """Seconds since the last keyboard, mouse or terminal input."""
-    users: tuple[str, ...] = ()
+    users: tuple[str, ...] = ()  # Accounts that are logged in.
     sequence: int = 0
     """Counts from 1 after each agent start. The driver uses it to drop duplicates."""
     seconds: float = 0.0
@@ -177,12 +177,10 @@ class Sample:
 
 @dataclass(frozen=True, slots=True)
 class NetworkStats:
-    """Measurements of the connection between a node and the driver."""
+    """Round-trip time in seconds and throughput in bits per second between a node and the driver. 0 if unmeasured."""
 
     round_trip: float = 0.0
-    """Seconds."""
     throughput: float = 0.0
-    """Bits per second, or 0 if not measured."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -201,8 +199,8 @@ class Node:
     sample: Sample | None = None
     harvest: HarvestState = HarvestState.AVAILABLE
     health: Health = Health.ALIVE
-    cordoned: bool = False
-    draining: bool = False
+    cordoned: bool = False  # Gets no new tasks, as in Kubernetes.
+    draining: bool = False  # Cordoned, and being emptied of its tasks and results.
     network: NetworkStats = field(default_factory=NetworkStats)
     reliability: Reliability = field(default_factory=Reliability)
     harvest_reason: str = ""

@@ -69,7 +69,7 @@ class TaskOptionsReader:
         if annotation is None:
             return options
         if not isinstance(annotation, Mapping):
-            return self._parse(annotation)
+            return self._parse(annotation)  # Raises the error that explains the expected form.
         return self._parse({**options.to_spec(), **annotation})
 
     def apply_defaults(self, options: TaskOptions, run_spec: object, defaults: Mapping[str, object]) -> TaskOptions:
@@ -99,7 +99,7 @@ class TaskOptionsReader:
         try:
             cache_key = tuple(sorted((name, _make_hashable(value)) for name, value in raw.items()))
             options = self._cache.get(cache_key)
-        except (TypeError, AttributeError):
+        except (TypeError, AttributeError):  # Unhashable or not a mapping, so it cannot be cached.
             return parse_task_options(raw)
         if options is None:
             options = parse_task_options(raw)
@@ -127,7 +127,7 @@ def _collect_options(item: Any, attributes: list[object], depth: int) -> None:
     kind = type(item)
     if kind in _LEAF_TYPES or depth > MAX_DEPTH:
         return
-    if kind is Task or isinstance(item, Task):
+    if kind is Task or isinstance(item, Task):  # This runs for every task, and `is` is the faster test.
         if kind is Task or not isinstance(item, NestedContainer):
             _collect_options(item.func, attributes, depth + 1)
         for argument in item.args:

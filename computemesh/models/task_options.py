@@ -25,8 +25,7 @@ OPTIONS_ATTRIBUTE = "__mesh__"
 """The function attribute in which ``@mesh.task`` stores the options for the scheduler plugin."""
 AUTO = "auto"
 """Value of ``checkpoint`` that lets the scheduler choose the snapshot interval."""
-MIN_SNAPSHOT_INTERVAL = 2.0
-"""Seconds."""
+MIN_SNAPSHOT_INTERVAL = 2.0  # seconds
 MAX_REPLICAS = 16
 MAX_COMPARATOR_BYTES = 100_000
 """Size limit of a pickled ``agree`` function, which is sent with every task."""
@@ -109,7 +108,7 @@ def parse_comparator(value: object) -> Comparator | SerializedComparator | None:
 
 @dataclass(frozen=True, slots=True)
 class TaskOptions:
-    """Validated options of a task. False if all options have their default values."""
+    """Validated options of a task. An instance is falsy if all options have their default values."""
 
     requirement: Requirement = NO_REQUIREMENT
     executor: str = ""

@@ -29,6 +29,6 @@ def decode_usage(message: object) -> list[AttemptUsage]:
     """Parse an event from `USAGE_TOPIC`. Malformed events are ignored, because any client can log events."""
     rows = message.get("used") if isinstance(message, Mapping) else None
     try:
-        return [AttemptUsage(int(run), float(seconds), float(cpu), int(peak)) for run, seconds, cpu, peak in rows or ()]
+        return [AttemptUsage(int(run_id), float(wall), float(cpu), int(peak)) for run_id, wall, cpu, peak in rows or ()]
     except (TypeError, ValueError):
         return []

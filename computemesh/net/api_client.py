@@ -47,7 +47,7 @@ MAX_PREVIOUS_ADDRESSES = 2
 
 _new_addresses: dict[tuple[Path, str], str] = {}
 """Rediscovered driver addresses, by identity directory and old address."""
-_next_search: dict[Path, float] = {}
+_next_search: dict[Path, float] = {}  # End of the cooldown in monotonic time, by identity directory.
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,7 +106,7 @@ def translate_connection_error(error: OSError, host: str, port: int) -> DriverEr
             )
         return AuthenticationError(f"The server at {address} is not the driver of this mesh: {reason}")
     if isinstance(error, ssl.SSLError):
-        if "ALERT" in str(error.reason or error).upper():
+        if "ALERT" in str(error.reason or error).upper():  # A TLS alert means that the peer aborted the handshake.
             return AuthenticationError(
                 f"The driver at {address} rejected this machine's certificate ({error.reason}). It is expired, "
                 "revoked or from another mesh. Join or log in again with a new token."
@@ -337,7 +337,7 @@ class DriverClient:
             connection.request("GET", _quote_path(path))
             response = connection.getresponse()
             if response.status >= 400:
-                _parse_response(response.status, response.read(), format_address(host, port))
+                _parse_response(response.status, response.read(), format_address(host, port))  # Raises the error.
             while line := response.readline():
                 if line.strip():
                     yield json.loads(line)

@@ -11,6 +11,7 @@ import shutil
 import socket
 import subprocess
 import threading
+import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
@@ -72,7 +73,7 @@ def mdns_drivers(pin: str, timeout: float = MDNS_TIMEOUT, interfaces: Sequence[s
 
     class Listener(ServiceListener):
         def add_service(self, zc: Zeroconf, type_: str, name: str) -> None:
-            info = zc.get_service_info(type_, name, 2000)
+            info = zc.get_service_info(type_, name, timeout=2000)  # milliseconds
             if info is None or info.port is None:
                 return
             properties = {
@@ -97,7 +98,7 @@ def mdns_drivers(pin: str, timeout: float = MDNS_TIMEOUT, interfaces: Sequence[s
     try:
         ServiceBrowser(zeroconf, SERVICE_TYPE, Listener())
         if matched.wait(timeout):
-            threading.Event().wait(MDNS_GRACE_PERIOD)
+            time.sleep(MDNS_GRACE_PERIOD)
     finally:
         zeroconf.close()
     return matching_addresses(announcements, pin)
@@ -119,7 +120,7 @@ def tailscale_status() -> dict[str, Any]:
 
 
 def tailscale_drivers(status: Mapping[str, Any], port: int = DEFAULT_PORT) -> Iterator[str]:
-    """Yield the addresses of marked Tailscale peers, then lazily probe the other peers for an open `port`."""
+    """Yield the `marked_peers`, then lazily probe the other Tailscale peers for an open `port`."""
     marked = marked_peers(status, port)
     yield from marked
     yield from _filter_listening(
@@ -128,7 +129,7 @@ def tailscale_drivers(status: Mapping[str, Any], port: int = DEFAULT_PORT) -> It
 
 
 def marked_peers(status: Mapping[str, Any], port: int = DEFAULT_PORT) -> list[str]:
-    """Return the addresses of peers that are marked as the driver, those with the tag first."""
+    """Return the addresses of the peers that have `DRIVER_TAG`, then of those that match `DRIVER_HOSTNAMES`."""
     tagged: list[str] = []
     named: list[str] = []
     for peer in _online_peers(status):
@@ -142,6 +143,7 @@ def marked_peers(status: Mapping[str, Any], port: int = DEFAULT_PORT) -> list[st
 def _online_peers(status: Mapping[str, Any]) -> list[Mapping[str, Any]]:
     """Return the reachable peers. In Tailscale's status, ``Peer``, ``Tags`` and ``TailscaleIPs`` may be null."""
     peers = (status.get("Peer") or {}).values()
+    # A sharee node belongs to an outside user with whom this machine was shared.
     return [peer for peer in peers if peer.get("Online") and not peer.get("Expired") and not peer.get("ShareeNode")]
 
 

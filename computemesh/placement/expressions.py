@@ -75,7 +75,7 @@ def _expand_sizes(text: str) -> str:
     def to_gigabytes(match: re.Match[str]) -> str:
         return repr(parse_bytes(f"{match[1]}{match[2]}") / 1e9)
 
-    parts = _QUOTED.split(text)
+    parts = _QUOTED.split(text)  # The parts at odd indexes are string literals, which stay unchanged.
     return "".join(part if index % 2 else _SIZE.sub(to_gigabytes, part) for index, part in enumerate(parts))
 
 
@@ -112,10 +112,10 @@ def evaluate(
             return None if operand is None else not operand
         case ast.BoolOp(op=op, values=parts):
             values = [evaluate(part, variables, functions) for part in parts]
-            short_circuit = isinstance(op, ast.Or)
-            if any(item is not None and bool(item) is short_circuit for item in values):
-                return short_circuit
-            return None if None in values else not short_circuit
+            decisive = isinstance(op, ast.Or)  # One true operand decides `or`, and one false operand decides `and`.
+            if any(item is not None and bool(item) is decisive for item in values):
+                return decisive
+            return None if None in values else not decisive
         case ast.Compare(left=left, ops=ops, comparators=comparators):
             first, *rest = (evaluate(part, variables, functions) for part in (left, *comparators))
             return _compare(first, ops, rest)

@@ -24,10 +24,8 @@ _HARVEST_REASONS = {
 class EligibilityLimits:
     """Thresholds beyond which a node is unschedulable, from the ``computemesh.placement`` configuration."""
 
-    min_battery: float = 60.0
-    """Percent. Ignored for nodes on AC power."""
-    max_temperature: float = 90.0
-    """Degrees Celsius."""
+    min_battery: float = 60.0  # Percent. Ignored for nodes on AC power.
+    max_temperature: float = 90.0  # °C
 
 
 def unschedulable_reasons(node: Node, limits: EligibilityLimits) -> tuple[str, ...]:
@@ -68,7 +66,7 @@ def unmet_requirements(requirement: Requirement, node: Node) -> tuple[str, ...]:
         reasons.append(f"has {len(info.gpus)} of {requirement.gpu:g} GPUs")
     if requirement.vram:
         largest = format_size(max((gpu.vram for gpu in info.gpus), default=0))
-        required = max(1, round(requirement.gpu + 0.499))  # rounds a fractional GPU up
+        required = max(1, round(requirement.gpu + 0.499))  # Round up, but ignore an excess below 0.001.
         suitable = sum(gpu.vram >= requirement.vram for gpu in info.gpus)
         if suitable < required:
             reasons.append(

@@ -5,7 +5,7 @@ Each component of a score is between 0 and 1, and higher is better. With the def
     total = 0.35 * cpu + 0.25 * memory + 0.15 * gpu + 0.15 * reliability + 0.10 * network
     order = total * (0.8 + 0.1 * battery + 0.1 * idleness)
 
-`penalty` converts ``order`` to seconds, so that the scheduler can add it to a task's estimated start time.
+``order`` ranks the nodes. `penalty` converts it to seconds, which the scheduler adds to a task's estimated start time.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class MaxCapacity:
 
 @dataclass(frozen=True, slots=True)
 class NodeScore:
-    """The score of a node and its components, each between 0 and 1."""
+    """The score of a node and its components, each between 0 and 1. The module docstring has the formulas."""
 
     cpu: float
     memory: float
@@ -53,9 +53,7 @@ class NodeScore:
     battery: float
     idleness: float
     total: float
-    """Weighted sum of the CPU, memory, GPU, reliability and network components."""
     order: float
-    """The ranking key: `total` adjusted for battery and idleness."""
 
 
 def effective_speed(node: Node) -> float:

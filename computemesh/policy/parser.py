@@ -87,7 +87,7 @@ def update_field(text: str, key: str, value: object) -> str:
     """
     import tomlkit
 
-    _parse_toml(text, "policy.toml")
+    _parse_toml(text, "policy.toml")  # Report a syntax error as `ConfigurationError`, which tomlkit would not.
     document = tomlkit.parse(text or HEADER)
     if value is None:
         document.pop(key, None)
@@ -101,16 +101,13 @@ def update_field(text: str, key: str, value: object) -> str:
 
 def parse_cli_value(key: str, arguments: tuple[str, ...]) -> str | bool | list[str]:
     """Convert the arguments of ``mesh policy set KEY VALUE...`` to a TOML value."""
-    example = next((field.example for field in FIELDS if field.name == key), ["list"] if key == "holidays" else "")
-    if isinstance(example, list):
-        return [part.strip() for argument in arguments for part in _split_argument(argument, key)]
+    example = next((field.example for field in FIELDS if field.name == key), None)  # Shows the type of the field.
+    if isinstance(example, list) or key == "holidays":
+        # A calendar window can contain commas, as in ``sat,sun 10:00-12:00``.
+        items = arguments if key == "calendar" else [item for argument in arguments for item in argument.split(",")]
+        return [item.strip() for item in items]
     text = " ".join(arguments)
     return BOOLEANS.get(text.lower(), text) if isinstance(example, bool) else text
-
-
-def _split_argument(argument: str, key: str) -> list[str]:
-    # A calendar window can contain commas, as in ``sat,sun 10:00-12:00``.
-    return [argument] if key == "calendar" else argument.split(",")
 
 
 def read_policy_file(file: Path) -> str:

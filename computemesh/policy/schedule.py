@@ -29,7 +29,7 @@ from computemesh.exceptions import ConfigurationError
 DAYS = ("mon", "tue", "wed", "thu", "fri", "sat", "sun")
 WEEKDAYS, WEEKENDS, DAILY, HOLIDAYS = "weekdays", "weekends", "daily", "holidays"
 ALWAYS, NEVER = "always", "never"
-LOOKAHEAD_DAYS = 400
+LOOKAHEAD_DAYS = 400  # Over a year, so that a search reaches the next annual holiday.
 MINUTES_PER_DAY = 24 * 60
 SYNTAX_HINT = "Examples: 'weekdays 18:00-08:00', 'sat,sun', 'daily 22:00-06:00', '2026-12-24..2027-01-01', 'always'."
 
@@ -118,16 +118,15 @@ class Calendar:
     def _in_window(self, now: dt.datetime) -> bool:
         if self.closed or not self.windows:
             return not self.closed
-        return any(start <= now < end for start, end in self._intervals(now, 1))
+        return any(start <= now < end for start, end in self._intervals(now, days_ahead=1))
 
     def _next_window_change(self, now: dt.datetime) -> dt.datetime | None:
         """Return the next window boundary that no other window covers, ignoring `constraints`."""
         if self.closed or not self.windows:
             return None
-        state, moment = self._in_window(now), now
-        for days_ahead in (8, LOOKAHEAD_DAYS):
-            edges = sorted({edge for pair in self._intervals(now, days_ahead) for edge in pair if edge > moment})
-            for edge in edges:
+        state = self._in_window(now)
+        for days_ahead in (8, LOOKAHEAD_DAYS):  # Most calendars change within a week, so try a short search first.
+            for edge in sorted({edge for pair in self._intervals(now, days_ahead) for edge in pair if edge > now}):
                 if self._in_window(edge) is not state:
                     return edge
         return None
@@ -137,7 +136,7 @@ class Calendar:
         # Local times cannot be cached, because a laptop can change its time zone.
         to_utc = _to_utc_cached if zone is not None else _to_utc
         today = now.astimezone(zone).date()
-        for offset in range(-1, days_ahead + 1):
+        for offset in range(-1, days_ahead + 1):  # Yesterday's window may extend past midnight.
             day = today + dt.timedelta(days=offset)
             for window in self.windows:
                 if window.starts_on(day, day in self.holidays):
@@ -221,7 +220,7 @@ def _parse_days(part: str, text: str) -> set[int]:
         begin, end = (DAYS.index(day[:3]) for day in (first, last or first))
     except ValueError:
         raise ConfigurationError(f"Invalid calendar {text!r}: unknown day {part!r}. {SYNTAX_HINT}") from None
-    return {day % 7 for day in range(begin, end + 1 if end >= begin else end + 8)}
+    return {(begin + offset) % 7 for offset in range((end - begin) % 7 + 1)}  # A range such as fri-mon wraps around.
 
 
 def _parse_time_range(word: str, text: str) -> tuple[int, int]:

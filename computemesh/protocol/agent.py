@@ -105,12 +105,9 @@ class ProcessInfo:
     """Executable name. Arguments are omitted because they may contain secrets."""
     role: str = ""
     """``worker``, ``fork-server``, ``task`` (the root process of a task), ``warm`` (waiting for a task) or empty."""
-    cpu: float = 0.0
-    """Percent of one core."""
-    memory: int = 0
-    """Bytes."""
-    seconds: float = 0.0
-    """Time since the process started."""
+    cpu: float = 0.0  # percent of one core
+    memory: int = 0  # bytes
+    seconds: float = 0.0  # since the process started
     task: str = ""
     """Key of the task that the process belongs to."""
     duty_cycle: float = 1.0
@@ -143,8 +140,7 @@ class Welcome(Message, frozen=True, kw_only=True, tag="welcome"):
 
     scheduler: str
     """Address of the Dask scheduler, such as ``tls://10.0.0.1:8791``."""
-    heartbeat_interval: float
-    """Seconds."""
+    heartbeat_interval: float  # seconds
     allowlist: AllowlistUpdate = msgspec.field(default_factory=AllowlistUpdate)
     rules: dict[str, dict[str, Any]] = {}
     """The unparsed sections of the administrator's sharing policy."""

@@ -148,7 +148,7 @@ class _BaseChannel:
     @contextmanager
     def _start_request(self, message: Message, fd: int | None = None) -> Iterator[Future[Reply]]:
         future: Future[Reply] = Future()
-        future.set_running_or_notify_cancel()
+        future.set_running_or_notify_cancel()  # A running future cannot be cancelled, so resolving it never fails.
         with self._lock:
             if self._failure is not None:
                 raise self._failure.with_traceback(None)
@@ -349,7 +349,7 @@ class Channel(_BaseChannel):
             if not chunk:
                 break
             for received in received_fds:
-                close_fd(fd)
+                close_fd(fd)  # A frame has at most one descriptor, so keep only the last.
                 fd = received
             for line in self._split_lines(chunk):
                 if incoming := self._process_line(line, fd):

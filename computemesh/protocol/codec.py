@@ -31,11 +31,10 @@ def decode(data: bytes | str, message_types: Any) -> Any:
     DriverError
         If the message is malformed or has another type.
     """
-    decoder = _decoders.get(message_types)
-    if decoder is None:
-        decoder = _decoders[message_types] = msgspec.json.Decoder(message_types)
+    if message_types not in _decoders:
+        _decoders[message_types] = msgspec.json.Decoder(message_types)
     try:
-        return decoder.decode(data)
+        return _decoders[message_types].decode(data)
     except msgspec.DecodeError as error:
         raise DriverError(f"Cannot decode message: {error}") from None
 

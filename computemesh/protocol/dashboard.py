@@ -181,7 +181,7 @@ NODE_ACTIONS = ("cordon", "uncordon", "drain", "label", "wake")
 OWNER_ACTIONS = ("pause", "resume")
 """Actions with which a node's owner pauses or resumes sharing."""
 TASK_ACTIONS = ("stop", "kill", "pause", "throttle", "resume", "migrate")
-DETAIL_KINDS = ("task", "stage", "titles", "node")
+DETAIL_KINDS = ("task", "stage", "titles", "node")  # Read-only queries, served at /v1/details/<kind>.
 
 
 def allowed_actions(role: Role) -> list[str]:

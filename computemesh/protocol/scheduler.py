@@ -46,7 +46,7 @@ class NodesSnapshot(Message, frozen=True, kw_only=True, tag="nodes-snapshot"):
 
 
 class NodesDelta(Message, frozen=True, kw_only=True, tag="nodes-delta"):
-    """Changes since the previous `NodesSnapshot` or `NodesDelta`. False if nothing changed."""
+    """Changes since the previous `NodesSnapshot` or `NodesDelta`. An instance is falsy if nothing changed."""
 
     nodes: tuple[Node, ...] = ()
     """Nodes that are new or whose `info` changed."""

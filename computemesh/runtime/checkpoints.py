@@ -26,7 +26,7 @@ class CheckpointBackend(Protocol):
     save_duration: float | None
     """Seconds that the last save took. None while a save is in progress, or if checkpoints are not stored."""
     tracker: Any
-    """The task's loop tracker. The backend only holds the reference."""
+    """The `LoopTracker` in which ``mesh.resume`` keeps its state for this attempt. The backend does not use it."""
 
     def load(self) -> list[Buffer] | None:
         """Return the buffers of the newest complete checkpoint.
@@ -68,7 +68,7 @@ def current() -> CheckpointBackend | None:
     try:
         extension = get_worker().extensions.get(EXTENSION)
         backend: CheckpointBackend | None = extension.get_thread_backend() if extension is not None else None
-    except ValueError:
+    except ValueError:  # This thread does not run a task.
         return None
     return backend
 

@@ -33,7 +33,7 @@ _StateSetter = Callable[[_Definition, Any], object]
 
 # Existing pickles refer to these private functions, so cloudpickle keeps their names stable.
 _STATE_SETTERS = ("_function_setstate", "_class_setstate")
-_NAMESPACE_TOKEN = "__mesh_namespace__"  # noqa: S105 - a variable name
+_NAMESPACE_TOKEN = "__mesh_namespace__"  # noqa: S105 - the global variable that identifies a dict of globals
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +50,7 @@ _definitions: WeakValueDictionary[str, _Definition] = WeakValueDictionary()
 # A child keeps its copies and their globals for its lifetime, like imported modules.
 _copies: list[_Definition] = []
 _namespaces: dict[str, dict[str, Any]] = {}
-_incomplete: set[_Definition] = set()
+_incomplete: set[_Definition] = set()  # Copies from `_create` whose state `_complete` has not set yet.
 
 
 def install() -> None:
@@ -112,13 +112,13 @@ def _reduce(_pickler: ForkingPickler, value: object) -> Any:
         return NotImplemented
     record = _records[value]
     # Globals may be large, so send a copy only if one of the possible receivers lacks the definition.
-    if get_spawning_popen() is not None:
+    if get_spawning_popen() is not None:  # The receiver is being spawned, so it inherits nothing.
         has_definition = [False]
     else:
         children = _start_methods().items()
         has_definition = [method == "fork" and pid not in record.older_children for pid, method in children]
         if record.origin != os.getpid():
-            has_definition.append(True)
+            has_definition.append(True)  # The parent is a possible receiver too.
     copy = None
     if not (has_definition and all(has_definition)):
         try:
@@ -153,6 +153,7 @@ class _CopyPickler(cloudpickle.Pickler):
     """Pickle definitions by value, without overwriting those that the receiver already has."""
 
     def reducer_override(self, obj: object) -> Any:
+        # For a definition that it pickles by value, cloudpickle returns all six items of the `__reduce__` protocol.
         reduced = super().reducer_override(obj)
         if not isinstance(obj, _Definition) or reduced is NotImplemented or len(reduced) < 6:
             return reduced

@@ -55,17 +55,17 @@ def emit(topic: str, message: Mapping[str, Any]) -> None:
     current_emitter()(topic, message)
 
 
-def make_log_event(key: Hashable, run: int) -> dict[str, Any]:
-    """Return the event that announces the first output of an attempt. `run` is Dask's run ID."""
-    return {"key": key, "run": run}
+def make_log_event(key: Hashable, run_id: int) -> dict[str, Any]:
+    """Return the event that announces the first output of an attempt. `run_id` is Dask's ``TaskState.run_id``."""
+    return {"key": key, "run": run_id}
 
 
 def parse_log_event(message: object) -> tuple[Key, int] | None:
     """Return the key and run ID of a log event, or None if it is malformed. Any client can send events."""
     if not isinstance(message, Mapping):
         return None
-    key, run = message.get("key"), message.get("run")
-    return (key, run) if _is_hashable(key) and isinstance(run, int) else None
+    key, run_id = message.get("key"), message.get("run")
+    return (key, run_id) if _is_hashable(key) and isinstance(run_id, int) else None
 
 
 def _is_hashable(key: object) -> TypeGuard[Key]:

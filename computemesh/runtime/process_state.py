@@ -37,7 +37,7 @@ class SavedProcessState:
             os.chdir(self.cwd)
         os.umask(self.umask)
         if threading.current_thread() is threading.main_thread():
-            signal.setitimer(signal.ITIMER_REAL, 0)
+            signal.setitimer(signal.ITIMER_REAL, 0)  # Cancel an alarm that the task left pending.
             for number, handler in self.handlers.items():
                 if signal.getsignal(number) is not handler:
                     signal.signal(number, handler if handler is not None else signal.SIG_DFL)
@@ -55,7 +55,7 @@ class SavedProcessState:
             return not psutil.Process().children()
         try:
             os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
-        except ChildProcessError:
+        except ChildProcessError:  # There are no children. The call above neither blocks nor reaps one.
             return True
         return False
 

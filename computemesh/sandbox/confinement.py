@@ -13,7 +13,7 @@ from pathlib import Path
 from computemesh.sandbox import landlock, seccomp
 
 _PR_SET_DUMPABLE, _PR_SET_NO_NEW_PRIVS = 4, 38
-_CAPABILITY_VERSION = 0x20080522
+_LINUX_CAPABILITY_VERSION_3 = 0x20080522
 GPU_GROUPS = ("video", "render")
 """Groups that grant access to GPU devices."""
 
@@ -142,6 +142,6 @@ def drop_privileges() -> None:
     libc = ctypes.CDLL(None, use_errno=True)
     if libc.prctl(_PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0):
         raise OSError(ctypes.get_errno(), "Cannot set no_new_privs")
-    header = struct.pack("=Ii", _CAPABILITY_VERSION, 0)
-    if libc.capset(header, bytes(24)):
+    header = struct.pack("=Ii", _LINUX_CAPABILITY_VERSION_3, 0)  # PID 0 is the calling thread.
+    if libc.capset(header, bytes(3 * 8)):  # Empty effective, permitted and inheritable sets of 64 bits each.
         raise OSError(ctypes.get_errno(), "Cannot drop capabilities")

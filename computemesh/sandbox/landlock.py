@@ -11,12 +11,12 @@ from contextlib import suppress
 
 LINUX = sys.platform == "linux"
 
-_CREATE, _ADD, _RESTRICT = 444, 445, 446  # These system call numbers are the same on all architectures.
-_VERSION_FLAG = 1
-_PATH_BENEATH = 1
+# Constants from <linux/landlock.h>. The system call numbers are the same on all architectures.
+_SYS_CREATE_RULESET, _SYS_ADD_RULE, _SYS_RESTRICT_SELF = 444, 445, 446
+_CREATE_RULESET_VERSION, _RULE_PATH_BENEATH = 1, 1
 
 EXECUTE, WRITE_FILE, READ_FILE, READ_DIR = 1 << 0, 1 << 1, 1 << 2, 1 << 3
-_REMOVE_AND_MAKE = 0x1FF0
+_REMOVE_AND_MAKE = 0x1FF0  # Bits 4 to 12: all REMOVE_* and MAKE_* rights.
 _REFER, _TRUNCATE, _RESOLVE_UNIX = 1 << 13, 1 << 14, 1 << 16
 SCOPE_ABSTRACT_SOCKETS, SCOPE_SIGNALS = 1 << 0, 1 << 1
 SCOPES_SINCE = 6
@@ -25,14 +25,14 @@ SOCKET_FILES_SINCE = 9
 """The first version that restricts connections to Unix socket files."""
 
 READ = EXECUTE | READ_FILE | READ_DIR
-_FILE_RIGHTS = EXECUTE | WRITE_FILE | READ_FILE | _TRUNCATE | _RESOLVE_UNIX
+_FILE_RIGHTS = EXECUTE | WRITE_FILE | READ_FILE | _TRUNCATE | _RESOLVE_UNIX  # The others apply only to directories.
 
 
 def version() -> int:
     """Return the kernel's Landlock ABI version, or 0 if Landlock is unavailable."""
     if not LINUX:
         return 0
-    return max(0, int(ctypes.CDLL(None, use_errno=True).syscall(_CREATE, None, 0, _VERSION_FLAG)))
+    return max(0, int(ctypes.CDLL(None, use_errno=True).syscall(_SYS_CREATE_RULESET, None, 0, _CREATE_RULESET_VERSION)))
 
 
 def all_rights(abi: int) -> int:
@@ -69,13 +69,12 @@ def restrict(
     listable
         Directories that can only be listed.
     """
-    handled = all_rights(abi) if readable is not None else 0
+    handled = all_rights(abi) if readable is not None else 0  # Landlock denies these rights unless a rule allows them.
     scopes = SCOPE_ABSTRACT_SOCKETS | SCOPE_SIGNALS if abi >= SCOPES_SINCE else 0
     if not handled and not scopes:
         return
-    call = ctypes.CDLL(None, use_errno=True).syscall
-    attributes = struct.pack("=QQQ", handled, 0, scopes)
-    rules = _checked(call(_CREATE, attributes, len(attributes), 0))
+    attributes = struct.pack("=QQQ", handled, 0, scopes)  # struct landlock_ruleset_attr, without network restrictions
+    ruleset = _syscall(_SYS_CREATE_RULESET, attributes, len(attributes), 0)
     try:
         if readable is not None:
             for paths, rights in (
@@ -86,24 +85,25 @@ def restrict(
             ):
                 for path in paths:
                     with suppress(FileNotFoundError, PermissionError):
-                        _allow(rules, path, rights)
-        _checked(call(_RESTRICT, rules, 0))
+                        _allow(ruleset, path, rights)
+        _syscall(_SYS_RESTRICT_SELF, ruleset, 0)
     finally:
-        os.close(rules)
+        os.close(ruleset)
 
 
-def _allow(rules: int, path: str, rights: int) -> None:
+def _allow(ruleset: int, path: str, rights: int) -> None:
     fd = os.open(path, os.O_PATH | os.O_CLOEXEC)
     try:
         if not os.path.isdir(path):  # noqa: PTH112 - runs for every path at every task start
             rights &= _FILE_RIGHTS
-        rule = struct.pack("=Qi", rights, fd)
-        _checked(ctypes.CDLL(None, use_errno=True).syscall(_ADD, rules, _PATH_BENEATH, rule, 0))
+        rule = struct.pack("=Qi", rights, fd)  # struct landlock_path_beneath_attr
+        _syscall(_SYS_ADD_RULE, ruleset, _RULE_PATH_BENEATH, rule, 0)
     finally:
         os.close(fd)
 
 
-def _checked(result: int) -> int:
+def _syscall(*arguments: int | bytes) -> int:
+    result: int = ctypes.CDLL(None, use_errno=True).syscall(*arguments)
     if result < 0:
         number = ctypes.get_errno()
         raise OSError(number, f"Landlock: {os.strerror(number)}")

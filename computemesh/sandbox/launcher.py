@@ -3,7 +3,7 @@
 Standard input holds the `Confinement` as JSON, or ``null`` for none. The module is imported after the confinement
 because Landlock and seccomp do not apply to threads that already exist.
 
-With ``--check MODULE...`` the launcher only verifies that the modules are readable inside the sandbox.
+With ``--check MODULE...`` the launcher only verifies that the sandbox can read the modules and write a temporary file.
 """
 
 from __future__ import annotations

@@ -27,7 +27,6 @@ from urllib.parse import unquote, urlparse
 from computemesh.sandbox import scratch
 from computemesh.sandbox.confinement import Confinement
 from computemesh.sandbox.paths import contains_user_home
-from computemesh.sandbox.scratch import SUBDIRECTORIES
 
 ETC = tuple(
     f"/etc/{name}"
@@ -95,7 +94,7 @@ class Sandbox:
     readable: tuple[str, ...] = ()
     """Readable paths in addition to `system`: the Python environment and configured directories."""
     writable: tuple[str, ...] = ()
-    bwrap: str = ""
+    bwrap: str = ""  # Path of the bubblewrap executable.
     seccomp: bool = True
     """Whether libseccomp is available."""
     migratable_tasks: str = ""
@@ -179,7 +178,7 @@ class Sandbox:
             raise OSError(f"{self.work} is not a directory owned by this user. Remove it.")
         # Tasks may traverse this directory, but must not replace its subdirectories.
         self.work.chmod(0o700 if self.user is None else 0o711)
-        for name in SUBDIRECTORIES:
+        for name in scratch.SUBDIRECTORIES:
             directory = self.work / name
             directory.mkdir(mode=0o700)
             if self.user is not None:
@@ -201,8 +200,8 @@ def _bubblewrap(sandbox: Sandbox) -> list[str]:
     if not sandbox.detached:
         command += ["--die-with-parent"]
     elif sandbox.seccomp:
-        # The kernel then kills all descendants when the program exits. Without the filter the program could leave
-        # its process group, so bubblewrap's init process is needed as the target for SIGKILL.
+        # The kernel then kills all descendants when the program exits. Without seccomp the program could leave its
+        # process group, so bubblewrap's init process is needed as the target for SIGKILL.
         command += ["--as-pid-1"]
     if sandbox.root:
         # Keep only the capabilities needed to switch users.
@@ -219,8 +218,8 @@ def _bubblewrap(sandbox: Sandbox) -> list[str]:
     command += ["--proc", "/proc", "--dev", "/dev"]
     for device in gpu_devices():
         command += ["--dev-bind-try", device, device]
-    shared = max(64 << 20, sandbox.limits.memory // 2)
-    command += ["--perms", "1777", "--size", str(shared), "--tmpfs", "/dev/shm"]  # noqa: S108
+    shm_bytes = max(64 * 2**20, sandbox.limits.memory // 2)  # Half the memory, like the default size of a tmpfs.
+    command += ["--perms", "1777", "--size", str(shm_bytes), "--tmpfs", "/dev/shm"]  # noqa: S108
     command += ["--bind", str(sandbox.work / "tmp"), "/tmp"]  # noqa: S108
     for location in sandbox.readable:
         command += _create_parents(location, created)
@@ -232,7 +231,8 @@ def _bubblewrap(sandbox: Sandbox) -> list[str]:
     for name in ("home", "worker"):
         command += ["--bind", str(sandbox.work / name), str(sandbox.work / name)]
     command += ["--bind", str(sandbox.work / "tasks"), "/scratch", "--chdir", "/"]
-    # No limit covers these two tmpfs mounts, and in a user namespace tasks own them.
+    # Tasks could otherwise fill these two tmpfs mounts, which have no size limit and belong to them in a user
+    # namespace.
     command += ["--remount-ro", "/dev", "--remount-ro", "/"]
     return command
 
@@ -289,11 +289,9 @@ def editable_directories() -> list[str]:
     """Return the source directories of editable installs (PEP 610)."""
     directories = []
     for distribution in distributions():
-        text = distribution.read_text("direct_url.json")
-        if text:
-            metadata = json.loads(text)
-            if metadata.get("dir_info", {}).get("editable"):
-                directories.append(unquote(urlparse(metadata["url"]).path))
+        metadata = json.loads(distribution.read_text("direct_url.json") or "{}")
+        if metadata.get("dir_info", {}).get("editable"):
+            directories.append(unquote(urlparse(metadata["url"]).path))
     return directories
 
 
@@ -314,5 +312,5 @@ def work_directory(home: Path, user: int | None, layer: Layer) -> Path:
     default = home / "work"
     if layer is Layer.OFF or layer is Layer.BUBBLEWRAP or (user is None and len(str(default)) <= MAX_WORK_PATH_LENGTH):
         return default
-    token = base64.b32encode(zlib.crc32(str(home).encode()).to_bytes(4, "big")).decode().strip("=").lower()
-    return Path("/var/tmp", f"computemesh-{os.geteuid()}-{token}")  # noqa: S108 - `prepare` checks the owner
+    checksum = base64.b32encode(zlib.crc32(str(home).encode()).to_bytes(4, "big")).decode().strip("=").lower()
+    return Path("/var/tmp", f"computemesh-{os.geteuid()}-{checksum}")  # noqa: S108 - `prepare` checks the owner

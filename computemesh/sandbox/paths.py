@@ -51,7 +51,7 @@ def exclude(paths: Iterable[str | Path], private: Sequence[Path]) -> tuple[list[
         path = pending.pop(0)
         real = Path(os.path.realpath(path))
         if any(os.access(real / name / "identity.json", os.F_OK) for name in _IDENTITIES):
-            private = [*private, *private_paths(real)]
+            private = [*private, *private_paths(real)]  # This directory is another mesh home.
         prefix = os.path.join(real, "")  # noqa: PTH118 - adds a separator, except to the root
         if any(prefix.startswith(f"{secret}/") for secret in private):
             continue

@@ -35,13 +35,13 @@ from computemesh.sandbox.selection import (
     detect_support,
 )
 
-ISOLATING = (Layer.BUBBLEWRAP, Layer.LANDLOCK)
+ISOLATING_LAYERS = (Layer.BUBBLEWRAP, Layer.LANDLOCK)
 """The layers that hide files."""
-_LIMITS = SandboxLimits(disk=1 << 40, memory=0, open_files=1 << 16, processes=2048)
+_LIMITS = SandboxLimits(disk=2**40, memory=0, open_files=2**16, processes=2048)  # `memory` only sizes /dev/shm.
 _DEVICES = ("/dev/null", "/dev/zero", "/dev/full", "/dev/random", "/dev/urandom")
 _CONFIG_SECTIONS = ("distributed", "computemesh", "admin", "array", "dataframe", "optimization", "tokenize")
 """Other sections of Dask's configuration belong to third-party packages and can hold credentials."""
-_MODULES = ("distributed", "computemesh.security.dask_authorization", "computemesh.sandbox.launcher")
+_PROBE_MODULES = ("distributed", "computemesh.security.dask_authorization", "computemesh.sandbox.launcher")
 
 
 @dataclass(frozen=True)
@@ -68,7 +68,7 @@ class SchedulerSandbox(Sandbox):
         namespaces = self.layer is Layer.BUBBLEWRAP
         return replace(
             worker,
-            landlock=self.layer in ISOLATING and landlock.version() > 0,
+            landlock=self.layer in ISOLATING_LAYERS and landlock.version() > 0,
             readable=(*worker.readable, "/proc"),
             writable=worker.writable if namespaces else (str(self.work / "home"),),
             devices=_DEVICES,
@@ -89,7 +89,7 @@ class SchedulerSandbox(Sandbox):
         }
         sections = {name: value for name, value in dask.config.config.items() if name in _CONFIG_SECTIONS}
         paths = [str(Path(path).absolute()) for path in variables.get("PYTHONPATH", "").split(os.pathsep) if path]
-        # With `python -m` in a source tree, its modules are importable in the driver. The tree is readable anyway.
+        # A driver started with `python -m` in a source tree can import from that tree, so the scheduler must too.
         if sys.path[0] in editable_directories():
             paths.append(sys.path[0])
         return {
@@ -101,30 +101,13 @@ class SchedulerSandbox(Sandbox):
         }
 
     def popen(self, arguments: Iterable[str], pass_fds: Sequence[int] = ()) -> subprocess.Popen[bytes]:
-        """Start the launcher in a new session.
+        """Run a module with `computemesh.sandbox.launcher` in a new session. `arguments` starts with its name.
 
-        Parameters
-        ----------
-        arguments
-            A module name and its arguments.
-        pass_fds
-            File descriptors that the process inherits.
-
-        Returns
-        -------
-        subprocess.Popen
-            The process, with its standard error on a pipe. It waits for `launcher_input` on its standard input.
+        The process waits for `launcher_input` on its standard input. Its standard error is a pipe.
         """
+        flags = "-u" if self.layer is Layer.OFF else "-uP"  # -P keeps the working directory out of sys.path.
         return subprocess.Popen(
-            self.command(
-                [
-                    sys.executable,
-                    "-u" if self.layer is Layer.OFF else "-uP",
-                    "-m",
-                    "computemesh.sandbox.launcher",
-                    *arguments,
-                ]
-            ),
+            self.command([sys.executable, flags, "-m", "computemesh.sandbox.launcher", *arguments]),
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,
             stderr=subprocess.PIPE,
@@ -167,7 +150,7 @@ def choose_sandbox(setting: str, home: Path, secrets: Iterable[Path] = ()) -> Sc
         return SchedulerSandbox(Layer.OFF, Path(), _LIMITS, reason=explicit)
     machine = detect_support()
     layers, reasons = candidates(setting, machine)
-    template = _template(machine, home, secrets)
+    template = _create_template(machine, home, secrets)
     for layer, other_user in sorted(layers, key=lambda candidate: list(Layer).index(candidate[0])):
         sandbox = replace(template, layer=layer, user=sandbox_uid(home / "scheduler") if other_user else None)
         failure = _probe(sandbox)
@@ -179,7 +162,8 @@ def choose_sandbox(setting: str, home: Path, secrets: Iterable[Path] = ()) -> Sc
     return replace(template, reason="; ".join(reasons))
 
 
-def _template(machine: SandboxSupport, home: Path, secrets: Iterable[Path]) -> SchedulerSandbox:
+def _create_template(machine: SandboxSupport, home: Path, secrets: Iterable[Path]) -> SchedulerSandbox:
+    """Return a sandbox with the paths that all layers share. The caller sets the layer and the user."""
     if not machine.linux:
         return SchedulerSandbox(Layer.OFF, Path(), _LIMITS)
     private = [*private_paths(home), *(path.resolve() for path in secrets)]
@@ -218,7 +202,7 @@ def _probe(sandbox: SchedulerSandbox) -> str:
     try:
         with tempfile.TemporaryDirectory(prefix="computemesh-") as work:
             sandbox = sandbox.with_work(Path(work))
-            with sandbox.popen(["--check", *_MODULES]) as process:
+            with sandbox.popen(["--check", *_PROBE_MODULES]) as process:
                 try:
                     _, errors = process.communicate(sandbox.launcher_input, PROBE_TIMEOUT)
                 except subprocess.TimeoutExpired:

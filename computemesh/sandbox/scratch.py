@@ -33,6 +33,7 @@ def directory_size(directory: str) -> int:
         for entry in _entries(pending.pop()):
             with contextlib.suppress(OSError):
                 info = entry.stat(follow_symlinks=False)
+                # st_blocks counts units of 512 bytes on every file system. Windows does not have it.
                 total += info.st_blocks * 512 if hasattr(info, "st_blocks") else info.st_size
                 if stat.S_ISDIR(info.st_mode):
                     pending.append(entry.path)
@@ -40,7 +41,7 @@ def directory_size(directory: str) -> int:
 
 
 def _entries(directory: str) -> list[os.DirEntry[str]]:
-    for _ in range(2):
+    for _ in range(2):  # Retry once after restoring access.
         try:
             with os.scandir(directory) as entries:
                 return list(entries)

@@ -28,8 +28,8 @@ DENIED = (
 )  # fmt: skip
 """System calls that tasks do not need and that are common in sandbox escapes."""
 
-NEW_NAMESPACES = (0x00020000, 0x02000000, 0x04000000, 0x08000000, 0x10000000, 0x20000000, 0x40000000, 0x00000080)
-"""The CLONE_NEW* flags of clone(2)."""
+NEW_NAMESPACES = (0x00020000, 0x02000000, 0x04000000, 0x08000000, 0x10000000, 0x20000000, 0x40000000)
+"""The CLONE_NEW* flags of clone(2): NS, CGROUP, UTS, IPC, USER, PID and NET. It does not support CLONE_NEWTIME."""
 DENIED_SOCKET_FAMILIES = tuple(
     getattr(socket, name, number)
     for name, number in (
@@ -61,7 +61,7 @@ _SCMP_ACT_ALLOW, _SCMP_ACT_ERRNO = 0x7FFF0000, 0x00050000
 _SCMP_CMP_NE, _SCMP_CMP_MASKED_EQ = 1, 7
 
 
-class _Compare(ctypes.Structure):
+class _Compare(ctypes.Structure):  # struct scmp_arg_cmp: a condition on the system call argument with this index
     _fields_ = (("argument", ctypes.c_uint), ("op", ctypes.c_int), ("a", ctypes.c_uint64), ("b", ctypes.c_uint64))
 
 
@@ -92,7 +92,7 @@ def deny() -> None:
     OSError
         If libseccomp is not installed, or the kernel rejects the filter.
     """
-    with _rules() as (seccomp, rules):
+    with _default_rules() as (seccomp, rules):
         if failed := seccomp.seccomp_load(rules):
             raise OSError(-failed, "The kernel rejected the seccomp filter")
 
@@ -120,8 +120,7 @@ def deny_host_access(namespaces: bool) -> None:
 
         block("setsid")
         block("setpgid")
-        # The kernel ignores the upper half of an int argument.
-        block("socket", _Compare(0, _SCMP_CMP_MASKED_EQ, 0xFFFFFFFF, socket.AF_UNIX))
+        block("socket", _int_equals(0, socket.AF_UNIX))
         for kind in (socket.SOCK_DGRAM, socket.SOCK_RAW):  # such a pair can send to any address
             block("socketpair", _Compare(1, _SCMP_CMP_MASKED_EQ, 0xF, kind))  # 0xF is SOCK_TYPE_MASK
         if not namespaces:
@@ -129,14 +128,15 @@ def deny_host_access(namespaces: bool) -> None:
                 block(call)
             for name in ("kill", "tgkill", "rt_sigqueueinfo", "rt_tgsigqueueinfo"):
                 block(name, _Compare(0, _SCMP_CMP_NE, os.getpid(), 0))
+            # Block calls that name a process (argument 0) and pass a new limit (argument 2).
             block("prlimit64", _Compare(0, _SCMP_CMP_NE, 0, 0), _Compare(2, _SCMP_CMP_NE, 0, 0))
             for name, commands in _SET_SIGNAL_OWNER.items():
                 for command in commands:
-                    block(name, _Compare(1, _SCMP_CMP_MASKED_EQ, 0xFFFFFFFF, command))
+                    block(name, _int_equals(1, command))
             # Before Linux 6.2, Landlock allows O_TRUNC if the file is not opened for writing.
-            for name, flags in (("open", 1), ("openat", 2)):
+            for name, flags_index in (("open", 1), ("openat", 2)):
                 for mode in (os.O_RDONLY, 3):  # 3 is O_ACCMODE. As a mode, it allows neither reads nor writes.
-                    block(name, _Compare(flags, _SCMP_CMP_MASKED_EQ, os.O_TRUNC | 3, os.O_TRUNC | mode))
+                    block(name, _Compare(flags_index, _SCMP_CMP_MASKED_EQ, os.O_TRUNC | 3, os.O_TRUNC | mode))
         if failed := seccomp.seccomp_load(rules):
             raise OSError(-failed, "The kernel rejected the seccomp filter")
 
@@ -144,7 +144,7 @@ def deny_host_access(namespaces: bool) -> None:
 @cache
 def program() -> bytes:
     """Return the BPF program of `deny`, to verify that a process has this filter. Raises `OSError` on failure."""
-    with _rules() as (seccomp, rules), open(os.memfd_create("filter"), "r+b") as file:  # noqa: PTH123 - it has no path
+    with _default_rules() as (seccomp, rules), open(os.memfd_create("filter"), "r+b") as file:  # noqa: PTH123 - it has no path
         if failed := seccomp.seccomp_export_bpf(rules, file.fileno()):
             raise OSError(-failed, "Cannot export the seccomp filter")
         file.seek(0)
@@ -164,17 +164,16 @@ def _empty_rules() -> Iterator[tuple[ctypes.CDLL, int]]:
 
 
 @contextmanager
-def _rules() -> Iterator[tuple[ctypes.CDLL, int]]:
+def _default_rules() -> Iterator[tuple[ctypes.CDLL, int]]:
     with _empty_rules() as (seccomp, rules):
         for name in DENIED:
             _add_rule(seccomp, rules, name, errno.EPERM)
         for flag in NEW_NAMESPACES:
-            if flag != 0x80:  # CLONE_NEWTIME. In clone(2), this bit belongs to the exit signal.
-                _add_rule(seccomp, rules, "clone", errno.EPERM, _Compare(0, _SCMP_CMP_MASKED_EQ, flag, flag))
+            _add_rule(seccomp, rules, "clone", errno.EPERM, _has_bit(0, flag))
         for family in DENIED_SOCKET_FAMILIES:
-            _add_rule(seccomp, rules, "socket", errno.EPERM, _Compare(0, _SCMP_CMP_MASKED_EQ, 0xFFFFFFFF, family))
+            _add_rule(seccomp, rules, "socket", errno.EPERM, _int_equals(0, family))
         for request in _TERMINAL_INJECTION_IOCTLS:
-            _add_rule(seccomp, rules, "ioctl", errno.EPERM, _Compare(1, _SCMP_CMP_MASKED_EQ, 0xFFFFFFFF, request))
+            _add_rule(seccomp, rules, "ioctl", errno.EPERM, _int_equals(1, request))
         # A setuid file would give the sandbox user's permissions to any account that runs it outside the sandbox.
         for name, index in _MODE_ARGUMENT.items():
             _add_rule(seccomp, rules, name, errno.EPERM, _has_bit(index, stat.S_ISUID))
@@ -189,6 +188,10 @@ def _rules() -> Iterator[tuple[ctypes.CDLL, int]]:
         yield seccomp, rules
 
 
+def _int_equals(argument: int, value: int) -> _Compare:
+    return _Compare(argument, _SCMP_CMP_MASKED_EQ, 0xFFFFFFFF, value)  # The kernel ignores the upper 32 bits of an int.
+
+
 def _has_bit(argument: int, bit: int) -> _Compare:
     return _Compare(argument, _SCMP_CMP_MASKED_EQ, bit, bit)
 
@@ -196,7 +199,7 @@ def _has_bit(argument: int, bit: int) -> _Compare:
 def _add_rule(seccomp: ctypes.CDLL, rules: int, name: str | int, error: int, *conditions: _Compare) -> None:
     number = name if isinstance(name, int) else seccomp.seccomp_syscall_resolve_name(name.encode())
     if number < 0:
-        return  # this architecture has no such call
+        return  # This architecture or this version of libseccomp has no such call.
     array = (_Compare * len(conditions))(*conditions)
     if failed := seccomp.seccomp_rule_add_array(rules, _SCMP_ACT_ERRNO | error, number, len(conditions), array):
         raise OSError(-failed, f"libseccomp refused a rule for {name}")

@@ -31,36 +31,26 @@ class SandboxSupport:
 def detect_support() -> SandboxSupport:
     """Detect the sandbox features of this machine."""
     root = LINUX and os.geteuid() == 0
-    bwrap = shutil.which("bwrap") or "" if LINUX else ""
+    bwrap = (shutil.which("bwrap") or "") if LINUX else ""
     return SandboxSupport(LINUX, root, bwrap, landlock.version(), LINUX and seccomp.library() is not None)
 
 
 def candidates(setting: str, support: SandboxSupport) -> tuple[list[tuple[Layer, bool]], list[str]]:
     """Return the ``(layer, switch_user)`` pairs to try in order, and the reasons why other layers are unavailable."""
-    reasons: list[str] = []
     if not support.linux:
         return [], ["only Linux supports the task sandbox"]
-    layers = []
-    if not support.bwrap:
-        reasons.append("bubblewrap is not installed")
-    else:
-        layers.append(Layer.BUBBLEWRAP)
-    if not support.landlock:
-        reasons.append("this kernel has no Landlock")
-    else:
-        layers.append(Layer.LANDLOCK)
-    if not support.seccomp:
-        reasons.append("libseccomp is not installed")
-    else:
-        layers.append(Layer.SECCOMP)
-    if setting != AUTO:
-        layers = [layer for layer in layers if layer == setting]
+    checks = (
+        (Layer.BUBBLEWRAP, support.bwrap, "bubblewrap is not installed"),
+        (Layer.LANDLOCK, support.landlock, "this kernel has no Landlock"),
+        (Layer.SECCOMP, support.seccomp, "libseccomp is not installed"),
+    )
+    layers = [layer for layer, supported, _ in checks if supported and setting in (AUTO, layer)]
+    reasons = [reason for _, supported, reason in checks if not supported]
     if not support.root:
         return [(layer, False) for layer in layers], reasons
     # With bubblewrap, switching users is always possible, so it needs no fallback that stays root.
-    return [(layer, True) for layer in layers] + [
-        (layer, False) for layer in layers if layer is not Layer.BUBBLEWRAP
-    ], reasons
+    fallbacks = [(layer, False) for layer in layers if layer is not Layer.BUBBLEWRAP]
+    return [(layer, True) for layer in layers] + fallbacks, reasons
 
 
 def configured_layer(key: str) -> str:

@@ -127,7 +127,7 @@ def _common_name(name: str) -> Name:
     from cryptography import x509
     from cryptography.x509.oid import NameOID
 
-    return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name[:64])])
+    return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name[:64])])  # X.509 allows at most 64 characters.
 
 
 def create_ca(now: datetime.datetime) -> tuple[EllipticCurvePrivateKey, Certificate]:
@@ -202,10 +202,7 @@ def sign(
         .add_extension(x509.SubjectAlternativeName(alt_names), critical=False)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(x509.ExtendedKeyUsage(usage), critical=False)
-        .add_extension(
-            x509.AuthorityKeyIdentifier.from_issuer_public_key(key.public_key()),
-            critical=False,
-        )
+        .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(key.public_key()), critical=False)
         .sign(key, hashes.SHA256())
     )
 
@@ -239,16 +236,12 @@ def _check_role(connection: ssl.SSLSocket | ssl.SSLObject) -> None:
 
 
 class _RoleCheckedSocket(ssl.SSLSocket):
-    """Checks the peer's role during the handshake."""
-
     def do_handshake(self, block: bool = False) -> None:
         super().do_handshake(block)
         _check_role(self)
 
 
-class _RoleCheckedObject(ssl.SSLObject):
-    """Checks the peer's role during the handshake of an asyncio connection."""
-
+class _RoleCheckedObject(ssl.SSLObject):  # asyncio uses this class instead of a socket.
     def do_handshake(self) -> None:
         super().do_handshake()
         _check_role(self)
@@ -270,7 +263,7 @@ class MeshSSLContext(ssl.SSLContext):
     @classmethod
     def from_files(
         cls,
-        purpose: ssl._SSLMethod,
+        protocol: ssl._SSLMethod,
         authority: Path,
         certificate: Path,
         key: Path,
@@ -278,11 +271,11 @@ class MeshSSLContext(ssl.SSLContext):
         verify: ssl.VerifyMode = ssl.CERT_REQUIRED,
     ) -> MeshSSLContext:
         """Create a context that trusts only the CA `authority`, and verifies peers by role instead of host name."""
-        context = cls(purpose)
+        context = cls(protocol)
         context.minimum_version = ssl.TLSVersion.TLSv1_3
         context.check_hostname = False
         context.verify_mode = verify
-        if purpose == ssl.PROTOCOL_TLS_SERVER:
+        if protocol == ssl.PROTOCOL_TLS_SERVER:
             # A resumed session skips the certificate check, so it would admit an expired certificate.
             context.num_tickets = 0
         context.load_verify_locations(cafile=authority)

@@ -40,7 +40,7 @@ class Identity:
     name: str
     driver: str
     delegated: bool = False
-    """Whether this is a task's one-hour certificate, which cannot be renewed."""
+    """Whether this is a task's short-lived certificate. See `computemesh.security.delegation`."""
     previous_addresses: tuple[str, ...] = ()
     """Former addresses of the driver. They may work again after this machine changes networks."""
 

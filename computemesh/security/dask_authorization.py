@@ -55,7 +55,7 @@ NODE_TO_WORKER = PEER_TO_WORKER | {"mesh_checkpoint_chunk"}
 """Worker RPCs that a node may call. Users must not read each other's checkpoints."""
 
 
-def may_open(side: str, role: Role, op: object) -> bool:
+def may_call(side: str, role: Role, op: object) -> bool:
     """Return whether `role` may call the RPC `op` on `side`, which is ``scheduler`` or ``worker``."""
     # "close" ends the peer's own connection and nothing else.
     if op == "close":
@@ -72,7 +72,7 @@ def may_open(side: str, role: Role, op: object) -> bool:
 def may_stream(side: str, role: Role, op: object) -> bool:
     """Return whether `role` may send `op` on the batched stream that follows its registration."""
     if side == "worker":
-        return True
+        return True  # Only the scheduler can open a stream to a worker.
     return op in NODE_STREAM if role is Role.NODE else op not in WORKER_ONLY_STREAM
 
 
@@ -108,20 +108,20 @@ class RpcAuthorizer:
         from distributed.comm.core import CommClosedError
 
         original_read = comm.read
-        opened = False
+        rpc_accepted = False
 
         async def read(*args: Any, **kwargs: Any) -> Any:
-            nonlocal opened
+            nonlocal rpc_accepted
             message = await original_read(*args, **kwargs)
             op = message.get("op") if isinstance(message, dict) else None
-            if op is None and opened:
+            if op is None and rpc_accepted:  # A batch of stream messages, or a reply within the RPC.
                 self._check_stream(comm, peer, message)
                 return message
-            if not may_open(self.side, peer.role, op) or not _uses_own_name(op, message, peer):
+            if not may_call(self.side, peer.role, op) or not _uses_own_name(op, message, peer):
                 self.report("operation-rejected", peer.name, f"a {peer.role} certificate may not call {op!r}")
                 comm.abort()
                 raise CommClosedError(f"a {peer.role} certificate may not call {op!r}")
-            opened = True
+            rpc_accepted = True
             if op == "register-client":
                 self.on_client(str(message.get("client")), peer)
             return message

@@ -85,16 +85,7 @@ class MeshSecurity(Security):
 def client_security(identity: Identity, status: DriverStatus) -> MeshSecurity:
     """Return the security of a client that checks the scheduler's certificate with the driver.
 
-    Parameters
-    ----------
-    identity : Identity
-        The user's identity.
-    status : DriverStatus
-        A recent status of the driver. The last known status applies while the driver is unreachable.
-
-    Returns
-    -------
-    MeshSecurity
+    While the driver is unreachable, the check uses its last known status, initially `status`.
     """
     driver = DriverClient(identity, timeout=STATUS_TIMEOUT, rediscover=False)
 

@@ -1,4 +1,4 @@
-"""One-hour user certificates for tasks that submit further tasks.
+"""Short-lived user certificates for tasks that submit further tasks.
 
 A node certificate cannot submit work. The task therefore generates a key and sends a signing request through the worker
 and the scheduler to the driver. The scheduler checks that the task is running on that node and adds the name of its

@@ -25,10 +25,9 @@ from computemesh.security.unpickling import PickleRefusedError, install_unpickle
 logger = logging.getLogger("computemesh")
 
 UPDATE_TIMEOUT = 5.0
-"""Seconds that an unknown certificate waits for an update of the allowlist. A new certificate can arrive first."""
-POLL_INTERVAL = 0.02
-"""Seconds."""
-_ARGUMENT = "peer_verifier"
+"""Seconds to wait for an unknown certificate to enter the allowlist. A peer can connect before the update arrives."""
+POLL_INTERVAL = 0.02  # seconds
+_VERIFIER_ARGUMENT = "peer_verifier"
 
 
 def _log_refusal(kind: str, peer: str, reason: str) -> None:
@@ -73,7 +72,7 @@ class PeerVerifier:
         """Register the transport with Dask and return the connection arguments that enable this verifier."""
         install_unpickler()
         backends.update(tls=_TLSBackend(), ws=_WSBackend(), wss=_WSSBackend())
-        return {_ARGUMENT: self}
+        return {_VERIFIER_ARGUMENT: self}
 
     def update(self, update: AllowlistUpdate) -> None:
         """Apply `update` and close the connections of revoked peers."""
@@ -160,7 +159,7 @@ class _VerifiedComm(tcp.TLS):
 
 
 def _comm_factory(connection_args: dict[str, Any]) -> Callable[..., Comm]:
-    verifier = connection_args.get(_ARGUMENT)
+    verifier = connection_args.get(_VERIFIER_ARGUMENT)
     return lambda *args: tcp.TLS(*args) if verifier is None else _VerifiedComm(verifier, *args)
 
 
@@ -183,10 +182,10 @@ class _TLSBackend(tcp.TLSBackend):
 
 
 class _WSConnector(ws.WSConnector):
-    """Workers choose their own addresses, and Dask's ``require_encryption`` does not exclude WebSocket addresses."""
+    """Refuses WebSocket addresses, which a worker could advertise to bypass the verifier."""
 
     async def connect(self, address: str, deserialize: bool = True, **connection_args: Any) -> Comm:
-        if _ARGUMENT in connection_args:
+        if _VERIFIER_ARGUMENT in connection_args:
             raise FatalCommClosedError(f"Refused {self.prefix}{address}: a mesh uses tls:// addresses only")
         return await super().connect(address, deserialize, **connection_args)  # type: ignore[no-any-return, no-untyped-call]
 

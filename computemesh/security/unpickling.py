@@ -1,4 +1,7 @@
-"""Wraps the unpickler of `distributed.protocol.core`, which Dask calls even on connections that do not deserialize."""
+"""Wrap Dask's unpickler to refuse pickles from untrusted peers, and to recover from unpickling errors.
+
+Dask's ``deserialize=False`` is not enough: `distributed.protocol.core` still unpickles parts of a message.
+"""
 
 from __future__ import annotations
 

@@ -117,13 +117,14 @@ class Host:
     def degraded_link(self, conditions: LinkConditions, seed: int = 0) -> Iterator[None]:
         """Apply `conditions` to the host's link until the context exits."""
         # Move the port to a separate bridge, and relay frames between that bridge and the switch.
-        host_bridge, near, far = f"{self.port}b", f"{self.port}n", f"{self.port}f"
-        taps = call_in_namespace(self.switch, lambda: (create_tap(near), create_tap(far)))
+        host_bridge, host_tap, switch_tap = f"{self.port}b", f"{self.port}n", f"{self.port}f"
+        taps = call_in_namespace(self.switch, lambda: (create_tap(host_tap), create_tap(switch_tap)))
         relay = FrameRelay(*taps, conditions, seed)
         try:
             ip("-n", self.switch, "link", "add", host_bridge, "type", "bridge", "mcast_snooping", "0")
-            for link, bridge in ((host_bridge, ""), (near, host_bridge), (far, "br0"), (self.port, host_bridge)):
-                ip("-n", self.switch, "link", "set", link, *(("master", bridge) if bridge else ()), "up")
+            ip("-n", self.switch, "link", "set", host_bridge, "up")
+            for link, bridge in ((host_tap, host_bridge), (switch_tap, "br0"), (self.port, host_bridge)):
+                ip("-n", self.switch, "link", "set", link, "master", bridge, "up")
             relay.start()
             yield
         finally:
@@ -141,7 +142,7 @@ class VirtualNetwork:
     switches: list[str] = field(default_factory=list)
 
     def add_switch(self) -> str:
-        """Create an isolated switch and return its name."""
+        """Create an isolated switch and return its name. It floods multicast to all ports, so that mDNS works."""
         name = f"mesh{os.getpid()}s{len(self.switches)}"
         ip("netns", "add", name)
         self.switches.append(name)

@@ -15,11 +15,6 @@ def reserved_port() -> Iterator[int]:
     The port stays bound but does not listen. Linux then never assigns it to another socket, refuses connections to it,
     and lets a server that sets ``SO_REUSEADDR`` listen on it (see socket(7)). The reservation also covers the gap
     while that server restarts. Other systems do not allow the second bind, so the port is released at once there.
-
-    Yields
-    ------
-    int
-        The port number.
     """
     with socket.socket() as reservation:
         reservation.bind(("127.0.0.1", 0))

@@ -68,15 +68,10 @@ class ProcessGroup:
         self.environment = dict(environment or {})
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
         self._seen: dict[str, set[psutil.Process]] = {}
+        temporary_directories = [] if directory else [str(self.directory)]
         self._watchdog = self._cleanup.enter_context(
             subprocess.Popen(
-                [
-                    sys.executable,
-                    "-P",
-                    watchdog.__file__,
-                    str(os.getpid()),
-                    *([] if directory else [str(self.directory)]),
-                ],
+                [sys.executable, "-P", watchdog.__file__, str(os.getpid()), *temporary_directories],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.DEVNULL,
                 stderr=subprocess.DEVNULL,
@@ -152,7 +147,7 @@ class ProcessGroup:
         """Send a signal to process `name` only, wait for it to exit, and return its exit status."""
         self.tree(name)  # Record the descendants, so that `close` finds any that become orphans.
         self.processes[name].send_signal(number)
-        status = self.processes[name].wait(60)
+        status = self.processes[name].wait(timeout=60)
         del self.processes[name]
         return status
 
@@ -170,7 +165,7 @@ class ProcessGroup:
         for name, process in running.items():
             for member in self.tree(name):
                 with suppress(psutil.NoSuchProcess):
-                    member.resume()
+                    member.resume()  # A stopped process cannot handle SIGTERM.
             process.terminate()
         for process in running.values():
             with suppress(subprocess.TimeoutExpired):

@@ -17,11 +17,11 @@ from dataclasses import dataclass
 from ipaddress import ip_address
 from random import Random
 
-TUNSETIFF, IFF_TAP, IFF_NO_PI = 0x400454CA, 0x0002, 0x1000
+TUNSETIFF, IFF_TAP, IFF_NO_PI = 0x400454CA, 0x0002, 0x1000  # from <linux/if_tun.h>
 MAX_FRAME_SIZE = 65536
-MAX_QUEUED_FRAMES = 2000
-"""Queue capacity per direction. Further frames are dropped."""
-IPV4, TCP = b"\x08\x00", 6
+MAX_QUEUED_FRAMES = 4000
+"""Capacity of the queue, which both directions share. Further frames are dropped."""
+ETHERTYPE_IPV4, PROTOCOL_TCP = b"\x08\x00", 6
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,12 +50,14 @@ def delivery_delay(conditions: LinkConditions, frame: bytes, age: float, random:
 
 def frame_matches(frame: bytes, port: int, host: str) -> bool:
     """Return whether the source or destination of an Ethernet frame is the TCP `port` or the IPv4 address `host`."""
-    if frame[12:14] != IPV4:
+    ethertype, packet = frame[12:14], frame[14:]
+    if ethertype != ETHERTYPE_IPV4:
         return False
-    if host and ip_address(host).packed in (frame[26:30], frame[30:34]):
+    # Fields of the IPv4 header (RFC 791). The TCP header follows it, and starts with the two ports.
+    header_size, protocol, addresses = 4 * (packet[0] & 0x0F), packet[9], (packet[12:16], packet[16:20])
+    if host and ip_address(host).packed in addresses:
         return True
-    ports = 14 + 4 * (frame[14] & 15)
-    return bool(port) and frame[23] == TCP and port in struct.unpack("!HH", frame[ports : ports + 4])
+    return bool(port) and protocol == PROTOCOL_TCP and port in struct.unpack_from("!HH", packet, header_size)
 
 
 def create_tap(name: str) -> int:
@@ -64,7 +66,7 @@ def create_tap(name: str) -> int:
 
     descriptor = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK)
     try:
-        fcntl.ioctl(descriptor, TUNSETIFF, struct.pack("16sH22x", name.encode(), IFF_TAP | IFF_NO_PI))
+        fcntl.ioctl(descriptor, TUNSETIFF, struct.pack("16sH22x", name.encode(), IFF_TAP | IFF_NO_PI))  # struct ifreq
     except OSError:
         os.close(descriptor)
         raise
@@ -102,7 +104,7 @@ class FrameRelay(threading.Thread):
             while True:
                 frame, now = os.read(device, MAX_FRAME_SIZE), time.monotonic()
                 delay = delivery_delay(self._conditions, frame, now - start, self._random)
-                if delay is None or len(self._queue) > 2 * MAX_QUEUED_FRAMES:
+                if delay is None or len(self._queue) > MAX_QUEUED_FRAMES:
                     continue
                 other = self._other[device]
                 # Preserve the order of frames.

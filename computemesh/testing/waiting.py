@@ -94,4 +94,4 @@ class _Backoff:
             raise WaitTimeoutError(
                 f"Timed out after {self._timeout:g} s waiting for {self._description}. Last result: {last_result!r}"
             )
-        return min(max(elapsed / 20, 0.005), 0.1)
+        return min(max(elapsed / 20, 0.005), 0.1)  # 5 % of the elapsed time, from 5 ms to 100 ms

@@ -31,17 +31,18 @@ def main() -> None:
     processes: list[psutil.Process] = []
     reader = threading.Thread(target=_read_processes, args=(processes,), daemon=True)
     reader.start()
-    # The input stays open while a forked child of the parent lives, for example in a `multiprocessing` pool.
+    # Also check the parent's ID, because the input stays open while a forked child of the parent lives.
     while reader.is_alive() and (sys.platform == "win32" or os.getppid() == int(sys.argv[1])):
         reader.join(POLL_INTERVAL)
-    reader.join(POLL_INTERVAL)
+    reader.join(POLL_INTERVAL)  # Read any remaining IDs.
     descendants = []
     for process in processes:
         with suppress(psutil.NoSuchProcess):
             descendants += process.children(recursive=True)
             process.resume()
             process.terminate()
-    for process in psutil.wait_procs(processes, STOP_TIMEOUT)[1] + descendants:
+    _, survivors = psutil.wait_procs(processes, STOP_TIMEOUT)
+    for process in survivors + descendants:
         with suppress(psutil.NoSuchProcess):
             process.kill()
     for directory in sys.argv[2:]:

@@ -54,7 +54,7 @@ def file_lock(file: Path, wait: bool = False) -> Iterator[None]:
 async def run_in_daemon_thread(function: Callable[[], T]) -> T:
     """Call `function` in a thread. Unlike `asyncio.to_thread`, a pending call does not block process exit."""
     future: Future[T] = Future()
-    future.set_running_or_notify_cancel()
+    future.set_running_or_notify_cancel()  # A running future cannot be cancelled, so resolving it never fails.
 
     def run() -> None:
         try:

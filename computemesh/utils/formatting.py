@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Any
 
 SCORE_COMPONENTS = ("cpu", "memory", "gpu", "reliability", "network", "battery", "idleness")
-COLUMNS = ("node", "started", "duration", "CPU", "peak memory", "time lost", "outcome")
+ATTEMPT_COLUMNS = ("node", "started", "duration", "CPU", "peak memory", "time lost", "outcome")
 
 _OUTCOME_LABELS = {
     "matched": "result matched",
@@ -61,7 +61,7 @@ def format_outcome(attempt: Mapping[str, Any]) -> str:
 
 
 def format_attempt(attempt: Mapping[str, Any]) -> tuple[str, ...]:
-    """Format an attempt as a table row with `COLUMNS`. A dash marks a missing measurement."""
+    """Format an attempt as a table row with `ATTEMPT_COLUMNS`. A dash marks a missing measurement."""
     seconds, cpu, peak = attempt["seconds"], attempt["cpu"], attempt["peak_memory"]
     return (
         str(attempt["node"]),

@@ -12,7 +12,7 @@ _UNITS = (
     (1e-9, "ns|nanoseconds?"),
     (1e-6, "us|microseconds?"),
     (1e-3, "ms|milliseconds?"),
-    (1, "|s|seconds?"),
+    (1, "|s|seconds?"),  # A number without a unit means seconds.
     (60, "m|mins?|minutes?"),
     (3600, "h|hours?"),
     (86400, "d|days?"),
@@ -31,7 +31,7 @@ def parse_duration(value: object) -> float:
     if isinstance(value, str) and (match := re.fullmatch(r"([\d.][\d.e_+-]*)?\s*([a-z]*)", value.strip().lower())):
         for seconds, names in _UNITS:
             if match[0] and re.fullmatch(names, match[2]):
-                return float(match[1] or 1) * seconds
+                return float(match[1] or 1) * seconds  # As in Dask, "h" means one hour.
     raise ValueError(f"Invalid duration {value!r}. Use a value such as '30 s' or '5 min'.")
 
 

@@ -231,10 +231,10 @@ def recover(names: tuple[str, ...], yes: bool, home: Path | None) -> None:
 
 
 def _print_welcome(driver: Driver, home: Path) -> None:
-    from computemesh.sandbox.scheduler import ISOLATING
+    from computemesh.sandbox.scheduler import ISOLATING_LAYERS
 
     sandbox = driver.scheduler.settings.sandbox
-    if sandbox.layer not in ISOLATING:
+    if sandbox.layer not in ISOLATING_LAYERS:
         click.secho(
             f"Warning: no sandbox hides this machine's files from the scheduler ({sandbox.reason}). Treat every user "
             "of this mesh as able to read its CA key. Before you add users, run the driver on Linux with bubblewrap "

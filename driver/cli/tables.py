@@ -12,7 +12,7 @@ from rich.table import Table
 from rich.text import Text
 
 from computemesh.utils.formatting import (
-    COLUMNS,
+    ATTEMPT_COLUMNS,
     SCORE_COMPONENTS,
     format_attempt,
     format_recovery,
@@ -203,7 +203,7 @@ def show_task(report: Mapping[str, Any]) -> None:
     console.print(report["message"], markup=False, highlight=False)
     if not report["attempts"]:
         return
-    table = _create_table(*(title.upper() for title in COLUMNS))
+    table = _create_table(*(title.upper() for title in ATTEMPT_COLUMNS))
     for attempt in report["attempts"]:
         table.add_row(*map(Text, format_attempt(attempt)))
     console.print(table)

@@ -46,7 +46,7 @@ def get_tool_path() -> str:
     """Return a PATH that prefers this environment's tools. Distributions often ship a Node.js that is too old."""
     directories = [Path(sys.executable).parent]
     if (playwright := find_spec("playwright")) and playwright.origin:
-        directories.append(Path(playwright.origin).with_name("driver"))
+        directories.append(Path(playwright.origin).with_name("driver"))  # Contains Playwright's Node.js.
     return os.pathsep.join([*map(str, directories), os.environ["PATH"]])
 
 
@@ -90,8 +90,7 @@ def main() -> None:
     build(check)
     for name, committed in OUTPUTS.items():
         if check:
-            changed = diff_directories(BUILD_DIR / name, committed)
-            if changed:
+            if changed := diff_directories(BUILD_DIR / name, committed):
                 sys.exit(f"{committed} is out of date ({', '.join(changed)}). Run {Path(__file__).name}.")
             print(f"{committed} is up to date.")
             continue

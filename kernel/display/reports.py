@@ -10,7 +10,7 @@ from typing import Any, SupportsIndex, overload
 
 from computemesh.kernel.remote.context import format_worker_name
 from computemesh.security.credentials import Identity
-from computemesh.utils.formatting import COLUMNS, SCORE_COMPONENTS, format_attempt, format_size
+from computemesh.utils.formatting import ATTEMPT_COLUMNS, SCORE_COMPONENTS, format_attempt, format_size
 
 REFRESH_DURATION = 120.0
 """Seconds for which a notebook keeps its latest node table up to date."""
@@ -301,13 +301,16 @@ class Executions(tuple[Execution, ...]):
         return f"{self.time_lost:.1f} s lost in total" if self.time_lost else ""
 
     def __repr__(self) -> str:
-        table = format_table([COLUMNS, *self._format_rows()]) if self else ""
+        table = format_table([ATTEMPT_COLUMNS, *self._format_rows()]) if self else ""
         return "\n".join(filter(None, (self.message, table, self._format_time_lost())))
 
     def _repr_html_(self) -> str:
         html = f"<p>{escape(self.message)}</p>"
         if self:
-            lines = [format_html_row("th", COLUMNS), *(format_html_row("td", row) for row in self._format_rows())]
+            lines = [
+                format_html_row("th", ATTEMPT_COLUMNS),
+                *(format_html_row("td", row) for row in self._format_rows()),
+            ]
             html += f"<table>{''.join(lines)}</table>"
         return html + (f"<p>{self._format_time_lost()}</p>" if self.time_lost else "")
 

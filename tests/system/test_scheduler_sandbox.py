@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from computemesh.sandbox.scheduler import ISOLATING
+from computemesh.sandbox.scheduler import ISOLATING_LAYERS
 from computemesh.security.certificates import Role
 from computemesh.testing import is_alive, wait_for
 from tests.sandboxes import available_sandboxes
@@ -82,7 +82,7 @@ def served_certificate(cluster):
 
 
 @pytest.mark.sandbox
-@pytest.mark.parametrize("layer", ISOLATING)
+@pytest.mark.parametrize("layer", ISOLATING_LAYERS)
 def test_graph_is_confined(stopped_cluster, layer):
     if layer not in available_sandboxes():
         pytest.skip(f"{layer} does not work on this machine")

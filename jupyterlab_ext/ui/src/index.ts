@@ -119,7 +119,8 @@ const plugin: JupyterFrontEndPlugin<void> = {
       })
       .catch((error: Error) => console.warn(`Cannot load the ComputeMesh settings, using defaults: ${error.message}`));
 
-    // Progress output is replaced twice a second, so its button may be gone before a click completes.
+    // A cell's progress output has a button that jumps to its stage (kernel/display/progress.py). The output is
+    // replaced twice a second, so the button may be gone before a click completes.
     document.addEventListener('pointerdown', event => {
       const link = event.target instanceof Element ? event.target.closest<HTMLElement>('.jp-Mesh-jump') : null;
       if (link) {

@@ -3,7 +3,7 @@
 import pytest
 
 from computemesh.security.certificates import Role
-from computemesh.security.dask_authorization import may_open, may_stream
+from computemesh.security.dask_authorization import may_call, may_stream
 
 
 @pytest.mark.parametrize(
@@ -44,13 +44,13 @@ from computemesh.security.dask_authorization import may_open, may_stream
     ],
 )
 def test_allowed_operations(side, role, op, allowed):
-    assert may_open(side, role, op) is allowed
+    assert may_call(side, role, op) is allowed
 
 
 @pytest.mark.parametrize("op", ["update-graph", "client-desires-keys", "cancel-keys", "subscribe-topic", "unheard-of"])
 def test_node_cannot_stream_client_ops(op):
     assert not may_stream("scheduler", Role.NODE, op)
-    assert not may_open("scheduler", Role.NODE, "connection_stream")
+    assert not may_call("scheduler", Role.NODE, "connection_stream")
 
 
 @pytest.mark.parametrize("role", [Role.USER, Role.ADMIN])

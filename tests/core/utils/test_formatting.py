@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from computemesh.kernel.display.reports import parse_executions
-from computemesh.utils.formatting import COLUMNS, format_attempt, format_outcome
+from computemesh.utils.formatting import ATTEMPT_COLUMNS, format_attempt, format_outcome
 
 LOST: dict[str, Any] = {
     "node": "laptop",
@@ -52,7 +52,7 @@ def test_format_outcome(changes, expected):
 
 
 def test_missing_measurement_is_dash():
-    row = dict(zip(COLUMNS, format_attempt(SUCCEEDED), strict=True))
+    row = dict(zip(ATTEMPT_COLUMNS, format_attempt(SUCCEEDED), strict=True))
     assert (row["CPU"], row["peak memory"], row["time lost"], row["duration"]) == ("-", "-", "-", "12.0 s")
 
 

@@ -31,7 +31,7 @@ def test_secrets_in_system_directory_are_hidden(tmp_path, monkeypatch):
     monkeypatch.setattr(scheduler, "SYSTEM", (*scheduler.SYSTEM, str(opt)))
     monkeypatch.setenv("PYTHONPATH", str(opt / "clone/.venv"))
     sandbox = scheduler.choose_sandbox("auto", opt / "clone/.demo", [opt / "ui.key"])
-    assert sandbox.layer in scheduler.ISOLATING
+    assert sandbox.layer in scheduler.ISOLATING_LAYERS
     readable = [Path(path).resolve() for path in sandbox.confinement.readable]
     assert [name for name in files if any(map((opt / name).is_relative_to, readable))] == files[3:]
 

@@ -39,7 +39,7 @@ export interface StageDetails {
     readonly node: string;
     readonly seconds: number | null;
   }[];
-  readonly omitted: number;
+  readonly omitted: number; // The number of tasks left out to limit the response size.
 }
 
 export interface MachineDetails {

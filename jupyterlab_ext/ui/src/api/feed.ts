@@ -9,8 +9,8 @@ export interface NodeRow {
   readonly harvest: 'in-use' | 'blocked-by-policy' | 'available' | 'suspended' | 'evicting';
   readonly cordoned: boolean;
   readonly draining: boolean;
-  readonly worker: boolean;
-  readonly reasons: readonly string[];
+  readonly worker: boolean; // Whether the node has a Dask worker.
+  readonly reasons: readonly string[]; // Why the node is unschedulable. Empty if it accepts tasks.
   readonly cores: number;
   readonly ram: number;
   readonly gpus: readonly string[];

@@ -33,6 +33,7 @@ const UNAVAILABLE_STATES: Partial<Record<NodeRow['harvest'], NodeState>> = {
 /** Health takes precedence over cordoning, then availability, then other unschedulable reasons. */
 export function getNodeState(row: NodeRow): NodeState {
   if (row.health === 'dead') {
+    // 'is dead' comes from computemesh/placement/filters.py, and would only repeat the label.
     return state('offline', 'offline', row.reasons.filter(reason => reason !== 'is dead').join('; '));
   }
   if (row.health === 'suspected') {

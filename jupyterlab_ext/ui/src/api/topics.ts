@@ -16,9 +16,8 @@ export interface Stage {
   readonly id: string;
   readonly name: string;
   readonly tasks: TaskCounts;
-  readonly median: number;
+  readonly median: number; // This and `p95` describe the task durations.
   readonly p95: number;
-  /** Total size of the results. */
   readonly result_bytes: number;
   /** The highest measured memory usage of a task. */
   readonly memory: number;
@@ -43,7 +42,7 @@ export interface Job {
   readonly tasks: TaskCounts;
   /** In topological order. */
   readonly stages: readonly Stage[];
-  readonly omitted: number;
+  readonly omitted: number; // The number of stages left out to limit the message size.
 }
 
 export interface RunningTask {
@@ -52,9 +51,9 @@ export interface RunningTask {
   readonly node: string;
   readonly user: string;
   readonly seconds: number;
-  readonly isolated: boolean;
+  readonly isolated: boolean; // Whether the task runs in its own process instead of a worker thread.
   readonly migratable: boolean;
-  readonly progress: number | null;
+  readonly progress: number | null; // From 0 to 1.
   /** Percent of one core. This and `memory` are null for a task in a worker thread. */
   readonly cpu: number | null;
   readonly memory: number | null;

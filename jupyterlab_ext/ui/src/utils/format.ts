@@ -34,7 +34,7 @@ export function formatAnnouncement(totals: ClusterTotals): string {
   return `${pluralize(totals.nodes, 'node')}: ${totals.healthy} healthy, ${totals.offline} offline`;
 }
 
-/** Format a duration, such as "0.2 s", "3 min" or "2.5 h". */
+/** Format a duration, such as "0.2 s", "3 min" or "2.5 h". The unit changes at 90 s and at 90 min. */
 export function formatDuration(seconds: number): string {
   if (seconds < 90) {
     return `${Number(seconds.toPrecision(2))} s`;

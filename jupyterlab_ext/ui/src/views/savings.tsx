@@ -30,7 +30,7 @@ export function SavingsView(props: { mesh: MeshState }): React.ReactElement {
   );
 }
 
-/** One sparkline per site or pool, all on the same scale. */
+/** One sparkline per site or pool, all on the same scale. The group '-' holds the nodes that have none. */
 function GroupSavings(props: {
   title: string;
   report: SavingsReport;
@@ -41,7 +41,7 @@ function GroupSavings(props: {
   if (report.rows.length === 0 || (report.rows.length === 1 && report.rows[0]?.[name] === '-')) {
     return null;
   }
-  const max = Math.max(...Object.values(days).flat(), Number.MIN_VALUE);
+  const max = Math.max(...Object.values(days).flat(), Number.MIN_VALUE); // `areaPath` divides by it.
   return (
     <>
       <h3 className="jp-Mesh-heading">{title}</h3>

@@ -16,7 +16,7 @@ export function layoutGraph(
   const lastDependent = new Map(
     stages.flatMap(({ dependencies }, row) => dependencies.map(source => [source, row] as const))
   );
-  const lanes: (string | null)[] = [];
+  const lanes: (string | null)[] = []; // The ID of the stage that occupies each lane.
   return stages.map(({ id, dependencies }, row) => {
     const findLanes = (predicate: (source: string) => boolean) =>
       lanes.flatMap((source, index) => (source !== null && predicate(source) ? [index] : []));

@@ -32,6 +32,7 @@ export function JobsView(props: JobsProps & { mesh: MeshState }): React.ReactEle
 function JobList(props: JobsProps & { data: TopicData['jobs'] }): React.ReactElement {
   const { data } = props;
   const container = React.useRef<HTMLDivElement>(null);
+  // Every query needs a name, but this one ignores it and returns the titles of the user's own jobs.
   const titles = useDetails(props.backend, 'titles', 'mine', container).data;
   return (
     <div className="jp-Mesh-scroll" role="region" aria-label="Jobs" tabIndex={0} ref={container}>

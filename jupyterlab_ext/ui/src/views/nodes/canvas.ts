@@ -68,14 +68,14 @@ function drawCell(
   load: number
 ): void {
   context.clearRect(x, y, size, size);
-  context.globalAlpha = 0.14;
+  context.globalAlpha = 0.14; // The background.
   context.fillRect(x, y, size, size);
-  context.globalAlpha = 0.25;
+  context.globalAlpha = 0.25; // The load, as a bar that rises from the bottom.
   const height = Math.round((size * load) / 100);
   context.fillRect(x, y + size - height, size, height);
   context.globalAlpha = 1;
   context.save();
-  // Shrink the icon to fit small cells.
+  // Shrink the 16-pixel icon to fit small cells.
   const iconSize = Math.min(16, size - 2);
   context.translate(x + (size - iconSize) / 2, y + (size - iconSize) / 2);
   context.scale(iconSize / 16, iconSize / 16);

@@ -9,6 +9,7 @@ import { formatBytes, pluralize } from '../../utils/format';
 
 type Property = readonly [string, string];
 
+/** The score bars omit `order`, the ranking key that is derived from the other values. */
 export function Inventory(props: { node: NodeStatus; machine: MachineDetails | null }): React.ReactElement {
   const { node, machine } = props;
   return (

@@ -159,7 +159,7 @@ function Filter(props: {
 
 const Row = React.memo(function Row(props: {
   row: NodeRow;
-  index: number;
+  index: number; // The ARIA row index. The header is row 1, so nodes start at 2.
   onOpen: (name: string) => void;
 }): React.ReactElement {
   const { row } = props;
