@@ -83,7 +83,7 @@ def drain(node: str, timeout: float, as_json: bool, home: Path | None) -> None:
         click.echo(json.dumps(response))
     if response.get("unreplicated"):
         raise RequestRejectedError(
-            f"{node} has no running tasks, but no other node could store {response['left']} of its results. "
+            f"{node} has no running tasks, but no other node could store {response['unreplicated']} of its results. "
             "Add a node or free memory, then drain again. If the node leaves now, these results must be recomputed."
         )
     if not as_json:
