@@ -153,7 +153,8 @@ async def serve(listen: ListenConfig, ready: Callable[[Driver], None], stop: asy
         api_sockets = _bind(listen.host, listen.port, "driver", "--port")
         dashboard_sockets = _bind(listen.host, dashboard.port, "dashboard", "--ui-port") if dashboard else []
         driver = create_driver(listen, datetime.datetime.now(datetime.UTC))
-        application, context = create_api_application(driver, dashboard), driver.identity.server_context(optional=True)
+        application = create_api_application(driver, dashboard)
+        context = driver.identity.server_context(optional=True)  # browsers and new nodes have no client certificate
         servers = [HTTPServer(application, ssl_options=context, max_body_size=MAX_BODY_SIZE, max_header_size=65536)]
         servers[0].add_sockets(api_sockets)
         if dashboard is not None:
@@ -187,8 +188,7 @@ def run(listen: ListenConfig, ready: Callable[[Driver], None]) -> None:
             asyncio.get_running_loop().add_signal_handler(signum, stop.set)
         await serve(listen, ready, stop)
 
-    root = logging.getLogger("computemesh")
-    root.addHandler(_create_log_handler(listen.home, "driver"))
+    logging.getLogger("computemesh").addHandler(_create_log_handler(listen.home, "driver"))
     config.apply_log_level()
     logging.getLogger("tornado").addHandler(_create_log_handler(listen.home, "http"))
     asyncio.run(main())

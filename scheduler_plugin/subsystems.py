@@ -65,7 +65,7 @@ class PlacementSubsystem:
 
     def __init__(self, context: PluginContext, random: Random) -> None:
         adapter, registry, scheduler = context.adapter, context.registry, context.adapter.scheduler
-        self._scheduler, self._registry = scheduler, registry
+        self._scheduler = scheduler
         self.constraints = ConstraintIndex(registry)
         max_candidates = config.get("placement.max-candidates")
         self.policy = PlacementPolicy(adapter, registry, self.constraints, max_candidates, random)
@@ -91,7 +91,7 @@ class PlacementSubsystem:
             )
         )
         shuffle = scheduler.extensions.get("shuffle")
-        self.shuffle = None if shuffle is None else ShuffleAdapter(adapter, shuffle, self._is_active)
+        self.shuffle = None if shuffle is None else ShuffleAdapter(adapter, shuffle, lambda: registry.has_nodes)
 
     def on_workers_changed(self, workers: list[WorkerInfo]) -> None:
         """Retry queued tasks."""
@@ -111,9 +111,6 @@ class PlacementSubsystem:
         self.observer.update_speeds()
         if self.policy.withheld:
             self.fill_slots_soon()
-
-    def _is_active(self) -> bool:
-        return self._registry.has_nodes
 
     def _fill_slots(self) -> None:
         if self.policy.withheld:
@@ -232,7 +229,7 @@ class LifecycleSubsystem:
         adapter.override_rebalance(self.eligibility.rebalance)
         placement.queue.start_waiting_soon.connect(self.drainer.retry_moves)
         self.migration.task_moved.connect(placement.observer.record_placement)
-        self.migration.task_moved.connect(self._on_task_moved)
+        self.migration.task_moved.connect(lambda key: self.drainer.notify())
         duplicates.attempt_failed.connect(self.migration.on_attempt_failed)
         failures.task_retried.connect(self.migration.snapshots.discard)
         recovery.checkpoints.checkpoint_replicated.connect(self.migration.on_checkpoint_replicated)
@@ -263,9 +260,6 @@ class LifecycleSubsystem:
         # An unresponsive worker would not answer steal requests, so its tasks are duplicated instead.
         if not self._speculation.duplicate_if_unresponsive(info):
             self.drainer.move_queued(info)
-
-    def _on_task_moved(self, key: Key) -> None:
-        self.drainer.notify()
 
 
 class DiagnosticsSubsystem:

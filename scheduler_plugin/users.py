@@ -40,7 +40,7 @@ class ClientUsers:
 
     def register(self, client: str, peer: Peer, scheduler: Scheduler) -> None:
         """Associate a new client with the peer that opened its connection."""
-        if len(self._peers) > 2 * len(scheduler.clients) + 100:
+        if len(self._peers) > 2 * len(scheduler.clients) + 100:  # forget closed clients, but not on every call
             self._peers = {key: client_peer for key, client_peer in self._peers.items() if key in scheduler.clients}
         existing = self._peers.get(client)
         if existing is not None and existing.name != peer.name and client in scheduler.clients:

@@ -74,9 +74,9 @@ def get_groups(key: UsageKey, by: str) -> list[str]:
 
 
 @lru_cache(10_000)
-def format_day(hour: float) -> str:
+def format_day(timestamp: float) -> str:
     """Format a Unix time as an ISO date in the driver's time zone."""
-    return dt.datetime.fromtimestamp(hour, dt.UTC).astimezone().date().isoformat()
+    return dt.datetime.fromtimestamp(timestamp, dt.UTC).astimezone().date().isoformat()
 
 
 def _build_row(usage: Usage, saved: float) -> dict[str, float]:

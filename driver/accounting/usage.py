@@ -3,7 +3,8 @@
 Durations come from the agent's monotonic clock. The wall clock only selects the hour.
 
 Each sample counts exactly once. An agent retains its samples until the driver confirms that they are on disk, and
-resends them after a reconnect. Sequence numbers identify duplicates.
+resends them after a reconnect. A sample is identified by its sequence number and by the agent's *incarnation*, a number
+that increases with each agent start.
 """
 
 from __future__ import annotations
@@ -82,7 +83,7 @@ _key_values = attrgetter(*(field.name for field in fields(UsageKey)))
 
 
 def compute_usage(sample: Sample, info: NodeInfo) -> Usage:
-    """Return the usage during one sample."""
+    """Return the usage during one sample. `cpu_mesh` is a percentage of all CPUs, not only of the shared cores."""
     if not sample.available or sample.seconds <= 0:
         return Usage()
     seconds, cpus = sample.seconds, info.cpus or info.cores
@@ -128,8 +129,8 @@ class UsageStore:
         """The sum of stored and pending usage."""
         self._pending: dict[UsageKey, Usage] = defaultdict(Usage)
         self._changed: set[str] = set()
-        self._received: dict[str, int] = {}
-        self._persisted: dict[str, int] = {}
+        self._received: dict[str, int] = {}  # number of each node's last heartbeat
+        self._persisted: dict[str, int] = {}  # the same, as of the last flush
 
     def reset_sequence(self, node: str) -> None:
         """Forget a node's heartbeat sequence, which restarts with each connection."""
@@ -186,7 +187,8 @@ class UsageStore:
         A large mesh has a million rows per month, so the key's hour and node are cleared unless `by` needs them. This
         method can run in another thread. It may then miss rows that are being flushed.
         """
-        hour, node = "hour" if by == "day" else "0", "node" if by == "node" else "''"
+        hour = "hour" if by == "day" else "0"
+        node = "node" if by == "node" else "''"
         query = (
             f"SELECT {hour}, {node}, site, pools, gpu, {_SUMS} FROM usage WHERE hour >= ? "  # noqa: S608 - constant
             "GROUP BY 1, 2, 3, 4, 5"

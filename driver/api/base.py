@@ -34,8 +34,8 @@ class JsonHandler(web.RequestHandler):
         """Return the request body, which must be empty or a JSON object."""
         try:
             body = json.loads(self.request.body or b"{}")
-        except ValueError:
-            raise RequestRejectedError("The request body is not JSON.") from None
+        except ValueError as error:
+            raise RequestRejectedError(f"The request body is not JSON ({error}).") from None
         if not isinstance(body, dict):
             raise RequestRejectedError("The request body must be a JSON object.")
         return body

@@ -13,7 +13,7 @@ from computemesh.exceptions import AuthenticationError
 from computemesh.protocol.codec import to_builtins
 from computemesh.security.certificates import Role
 
-MAX_COUNT = 10_000
+MAX_COUNT = 10_000  # events per request
 MAX_BACKLOG = 1000
 """A streaming client is disconnected when it is this many events behind."""
 

@@ -23,7 +23,7 @@ class SavingsHandler(ApiHandler):
         try:
             since = time.time() - DAY_SECONDS * float(days)
         except ValueError:
-            since = -1.0
+            since = -1.0  # rejected below
         if not 0 <= since <= time.time():
             raise RequestRejectedError(f"Invalid days={days}. Use a positive number of days.")
         if by not in GROUPINGS:

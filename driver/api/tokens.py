@@ -32,7 +32,8 @@ class TokensHandler(ApiHandler):
             raise RequestRejectedError(f"Missing or invalid field in the token request: {error}") from None
         if role in (Role.DRIVER, Role.SCHEDULER) or lifetime <= 0 or uses < 1:
             raise RequestRejectedError(
-                "A token needs the role node, user or admin, a positive lifetime and at least one use."
+                "A token needs the role node, user or admin, a positive lifetime and at least one use, "
+                f"but got role={role}, lifetime={lifetime:g} and uses={uses}."
             )
         token = self.auth.create_token(role, lifetime, uses, name, networks, pools)
         self.write_json({**token, "install": self.installer.command(token["token"]) if role is Role.NODE else ""})

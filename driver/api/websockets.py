@@ -98,7 +98,7 @@ class AgentSocket(AuthenticatedSocket):
     allowed_roles = frozenset({Role.NODE})
     agents: AgentService
     scheduler: SchedulerService
-    _incarnation: int | None = None
+    _incarnation: int | None = None  # from the agent's `Hello`
     _leave_reason: str | None = None
     _compatible = False
 
@@ -119,7 +119,7 @@ class AgentSocket(AuthenticatedSocket):
 
     def disconnect(self) -> None:
         """Close this connection after the agent has opened a new one."""
-        self.close(1001, "replaced by a newer connection")
+        self.close(1001, "replaced by a newer connection")  # 1001: going away
 
     def on_message(self, message: str | bytes) -> None:
         """Handle a message. An invalid message closes the connection."""
@@ -158,9 +158,10 @@ class AgentSocket(AuthenticatedSocket):
                 self.send(reply)
             if isinstance(message, Leaving):
                 self._leave_reason = message.reason
-                self.close(1000, "goodbye")
+                self.close(1000, "goodbye")  # 1000: normal closure
 
     def _send_welcome(self) -> None:
+        # An agent that needs an upgrade gets no scheduler address, so it starts no worker.
         address = self.scheduler.get_address(self.requested_host) if self._compatible else ""
         self.send(self.agents.build_welcome(address))
 

@@ -115,8 +115,8 @@ def ensure_identity(
 ) -> tuple[Identity, SignedCertificate | None]:
     """Load the identity in `directory`, and issue a certificate for it if needed.
 
-    A certificate is replaced after half of its lifetime, when the `driver` address changes, or when `valid` is given
-    and lacks its digest. The second return value is the new certificate, if any.
+    A certificate is replaced after half of its lifetime, when the `driver` address changes, or when it is missing from
+    `valid`, the digests on the allowlist. The second return value is the new certificate, if any.
     """
     if (directory / "identity.json").exists():
         identity = load_identity(directory)

@@ -45,8 +45,7 @@ class AuthConfig:
     """Advertised ``host:port`` of the driver."""
     authority: CertificateAuthority
     certificate_lifetime: datetime.timedelta
-    max_clock_skew: float
-    """In seconds."""
+    max_clock_skew: float  # seconds
     enrollments_per_minute: int
     local_identities: Sequence[LocalIdentity] = ()
 

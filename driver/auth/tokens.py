@@ -49,7 +49,7 @@ def check_token(token: Token | None, secret: str, now: float, address: str) -> s
 
 
 def _in_networks(address: str, networks: Iterable[str]) -> bool:
-    ip = ipaddress.ip_address(address.partition("%")[0])
+    ip = ipaddress.ip_address(address.partition("%")[0])  # without the IPv6 zone, as in fe80::1%eth0
     if isinstance(ip, ipaddress.IPv6Address) and ip.ipv4_mapped:
         ip = ip.ipv4_mapped
     return any(ip in ipaddress.ip_network(network, strict=False) for network in networks)
@@ -69,6 +69,6 @@ class RateLimiter:
         allowed = remaining >= 1
         self._buckets[caller] = (remaining - 1 if allowed else remaining, now)
         if len(self._buckets) > 10_000:
-            # A bucket is full after one idle minute, which is equivalent to having none.
+            # Bound the memory use. A bucket is full after one idle minute, which is equivalent to having none.
             self._buckets = {key: bucket for key, bucket in self._buckets.items() if now - bucket[1] < 60}
         return allowed

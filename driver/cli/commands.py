@@ -189,10 +189,7 @@ def up(
 
     directory = home_directory(home)
     defaults = load_listen_config(directory) or ListenConfig(
-        directory,
-        config.get("driver.host"),
-        config.get("driver.port"),
-        config.get("driver.scheduler-port"),
+        directory, config.get("driver.host"), config.get("driver.port"), config.get("driver.scheduler-port")
     )
     listen = ListenConfig(
         directory,
@@ -242,7 +239,7 @@ def _print_welcome(driver: Driver, home: Path) -> None:
             fg="yellow",
             err=True,
         )
-    token = driver.auth.create_token(Role.NODE, _parse_lifetime(None), 1, "", (), ())["token"]
+    token = driver.auth.create_token(Role.NODE, _parse_lifetime(None), uses=1, name="", networks=(), pools=())["token"]
     address, pin = driver.identity.driver, driver.auth.settings.authority.pin
     node_count = len(driver.events.state.nodes)
     click.secho("The mesh is up", bold=True, nl=False)
@@ -328,7 +325,7 @@ def create_token(
     client = connect_as_admin(home)
     body = {"role": role, "name": name, "lifetime": _parse_lifetime(expires), "uses": uses}
     response = client.post("/v1/tokens", {**body, "networks": list(networks), "pools": list(pools)})
-    pin = client.status().mesh
+    pin = client.status().mesh  # a mesh is identified by the fingerprint of its CA
     verb = "join" if role == "node" else "login"
     command = f"mesh {verb} {response['address']} --token {response['token']} --ca {pin}"
     if as_json:
@@ -396,8 +393,7 @@ def revoke(name: str, home: Path | None) -> None:
     Access ends immediately. A node is also removed from the mesh.
     """
     response = connect_as_admin(home).post("/v1/revoke", {"name": name})
-    count = response["certificates"]
-    click.echo(f"{name} is revoked ({format_count(count, 'certificate')}).")
+    click.echo(f"{name} is revoked ({format_count(response['certificates'], 'certificate')}).")
 
 
 @commands.command()
@@ -467,11 +463,9 @@ def events(follow: bool, count: int, node: str, as_json: bool, home: Path | None
     client = connect(home)
     query = f"/v1/events?count={count}&node={node}"
     records = client.stream(query + "&follow=1") if follow else client.get(query)
-    try:
+    with contextlib.suppress(KeyboardInterrupt):
         for event in records:
             click.echo(json.dumps(event) if as_json else format_event(event))
-    except KeyboardInterrupt:
-        return
 
 
 @commands.command()

@@ -75,7 +75,7 @@ def drain(node: str, timeout: float, as_json: bool, home: Path | None) -> None:
     client, path = connect_as_admin(home), f"/v1/nodes/{node}/drain"
     click.echo(f"Draining {node}. Waiting for running tasks to finish or migrate …", err=as_json)
     response = run_with_progress(
-        lambda: client.post(path, {"timeout": timeout}, timeout=timeout + 20),
+        lambda: client.post(path, {"timeout": timeout}, timeout=timeout + 20),  # let the driver time out first
         lambda: format_progress(connect_as_admin(home).get(path)),
         lambda progress: click.echo(f"  {progress}", err=as_json),
     )

@@ -29,10 +29,7 @@ def _create_console() -> Console:
 
 
 def _create_table(*columns: str) -> Table:
-    table = Table(box=None, pad_edge=False, header_style="bold")
-    for column in columns:
-        table.add_column(column)
-    return table
+    return Table(*columns, box=None, pad_edge=False, header_style="bold")
 
 
 def show_nodes(nodes: Iterable[Mapping[str, Any]]) -> None:
@@ -125,7 +122,7 @@ def show_node(node: Mapping[str, Any]) -> None:
         "machine": f"{info['hostname']}, {info['system'] or info['os']}, {info['architecture']}, "
         f"Python {info['python']}" + (f", in a container ({info['container']})" if info["container"] else ""),
         "resources": f"{info['cores']:g} cores ({info['cpu_model']}), {format_size(info['ram'])} RAM, GPUs: {gpus}",
-        "core speed": f"{info['core_speed']:.2f} million passes/s",
+        "core speed": f"{info['core_speed']:.2f} million iterations/s",
         "site, pools": f"{info['site'] or '-'}, {', '.join(info['pools']) or '-'}",
         "load": f"{sample.get('cpu', 0):.0f} % CPU, {sample.get('cpu_mesh', 0):.0f} % used by the mesh, "
         f"{format_size(sample.get('ram_free', 0))} RAM free",
@@ -184,13 +181,7 @@ def show_failures(failures: Sequence[Mapping[str, Any]]) -> None:
         return
     table = _create_table("TIME", "TASK", "NODE", "CAUSE", "TIME LOST", "RECOVERY")
     for failure in failures:
-        row = (
-            failure["key"],
-            failure["node"],
-            failure["cause"],
-            f"{failure['seconds']:.1f} s",
-            format_recovery(failure),
-        )
+        row = failure["key"], failure["node"], failure["cause"], f"{failure['seconds']:.1f} s", format_recovery(failure)
         table.add_row(format_timestamp(failure["time"]), *map(Text, row))
     console.print(table)
     seconds = sum(failure["seconds"] for failure in failures)

@@ -54,9 +54,9 @@ def smooth_load(load: float, previous: int | None) -> int:
 
 def build_row(node: Node, limits: EligibilityLimits, running: int | None, previous: NodeRow = EMPTY_ROW) -> NodeRow:
     """Return the dashboard row of a node. `running` is its task count, or None if unknown."""
-    info, sample, alive = node.info, node.sample, node.health is not Health.DEAD
-    # The last sample of a dead node is stale.
-    live_sample = sample if alive else None
+    info, alive = node.info, node.health is not Health.DEAD
+    sample = node.sample if alive else None  # the last sample of a dead node is stale
+    gpu_loads = [gpu.load for gpu in sample.gpus] if sample is not None else []
     return NodeRow(
         name=info.name,
         site=info.site,
@@ -70,10 +70,8 @@ def build_row(node: Node, limits: EligibilityLimits, running: int | None, previo
         cores=info.cores,
         ram=info.ram,
         gpus=tuple(gpu.name for gpu in info.gpus),
-        load=None if live_sample is None else smooth_load(live_sample.cpu, previous.load),
-        gpu_load=None
-        if live_sample is None or not live_sample.gpus
-        else smooth_load(max(gpu.load for gpu in live_sample.gpus), previous.gpu_load),
+        load=None if sample is None else smooth_load(sample.cpu, previous.load),
+        gpu_load=smooth_load(max(gpu_loads), previous.gpu_load) if gpu_loads else None,
         tasks=running if alive else None,
     )
 

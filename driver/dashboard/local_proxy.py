@@ -146,7 +146,7 @@ async def serve_page(home: Path, port: int | None, on_ready: Callable[[Identity,
     upstream = FeedClient(lambda: find_identity(home))
     server = httpserver.HTTPServer(create_application(home, upstream, sessions))
     server.add_sockets(sockets)
-    secret = sessions.create_login_secret(Peer(identity.role, identity.name, 0))
+    secret = sessions.create_login_secret(Peer(identity.role, identity.name, serial=0))  # the serial is not checked
     on_ready(identity, f"http://{HOST}:{sockets[0].getsockname()[1]}/ui/#{secret}")
     try:
         await asyncio.Event().wait()

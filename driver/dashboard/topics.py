@@ -100,10 +100,8 @@ class TopicBuilder:
         now = time.time()
         if self._refresh is None and now - self._refreshed_at > max_age:
             since = now - SAVINGS_DAYS * DAY_SECONDS
-            self._refreshed_at, self._refresh = (
-                now,
-                asyncio.create_task(asyncio.to_thread(self._compute_savings, since)),
-            )
+            self._refreshed_at = now
+            self._refresh = asyncio.create_task(asyncio.to_thread(self._compute_savings, since))
         if (refresh := self._refresh) is not None:
             await asyncio.wait({refresh}, timeout=SAVINGS_TIMEOUT)
             if refresh.done():
@@ -162,7 +160,7 @@ def downsample(points: Sequence[HistoryPoint]) -> dict[str, list[float | None]]:
     clock, so that old points do not change between updates.
     """
     duration = points[-1].time - points[0].time if points else 0.0
-    width = next((point for point in BUCKET_WIDTHS if duration <= MAX_PLOT_POINTS * point), BUCKET_WIDTHS[-1])
+    width = next((seconds for seconds in BUCKET_WIDTHS if duration <= MAX_PLOT_POINTS * seconds), BUCKET_WIDTHS[-1])
     buckets = [list(bucket) for _, bucket in groupby(points, lambda point: point.time // width)]
     return {
         "time": [bucket[-1].time for bucket in buckets],

@@ -92,7 +92,7 @@ def read_installed_files(package: Distribution) -> dict[str, bytes]:
         if path.suffix == ".pyc" or path.name in INSTALL_RECORDS:
             continue
         name = path.as_posix()
-        if name.startswith("../"):
+        if name.startswith("../"):  # outside site-packages
             relative = location.relative_to(Path(sys.prefix).resolve())
             if relative.parts[0] not in DATA_DIRECTORIES:
                 continue
@@ -135,7 +135,7 @@ def pack_wheel(files: Mapping[str, bytes]) -> Wheel:
     with zipfile.ZipFile(stream, "w", zipfile.ZIP_DEFLATED) as archive:
         for name, data in contents.items():
             entry = zipfile.ZipInfo(name)
-            entry.compress_type, entry.external_attr = zipfile.ZIP_DEFLATED, 0o100644 << 16
+            entry.compress_type, entry.external_attr = zipfile.ZIP_DEFLATED, 0o100644 << 16  # regular file, rw-r--r--
             archive.writestr(entry, data)
     return Wheel(f"{dist_info.removesuffix('.dist-info')}{WHEEL_SUFFIX}", stream.getvalue())
 
@@ -178,7 +178,7 @@ class InstallerService:
     async def script(self, host: str) -> str:
         """Return the script for a request's Host header. Raise `RequestRejectedError` if `host` is invalid."""
         if not HOST_PATTERN.fullmatch(host):
-            raise RequestRejectedError("Invalid Host header. Expected HOST or HOST:PORT.", 400)
+            raise RequestRejectedError(f"Invalid Host header {host!r}. Expected HOST or HOST:PORT.")
         try:
             wheel = await self.wheel()
         except ComputeMeshError as error:

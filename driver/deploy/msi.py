@@ -28,9 +28,10 @@ del "%TEMP%\\computemesh-command"
 call "%mesh%" join {driver} --ca {ca} --token %1 --install-service
 """
 
+# The sequence numbers follow the standard actions InstallInitialize (1500) and InstallFiles (4000). 1033 is US English.
 WIX_TEMPLATE = """<?xml version="1.0" encoding="utf-8"?>
 <Wix xmlns="http://schemas.microsoft.com/wix/2006/wi">
-  <Product Id="*" UpgradeCode="{family}" Name="ComputeMesh" Version={version}
+  <Product Id="*" UpgradeCode="{upgrade_code}" Name="ComputeMesh" Version={version}
     Manufacturer="ComputeMesh" Language="1033">
     <Package InstallerVersion="500" Compressed="yes" InstallScope="perUser"/>
     <Media Id="1" Cabinet="files.cab" EmbedCab="yes"/>
@@ -77,7 +78,7 @@ def build_msi(target: Path, wheel: Wheel, driver: str, ca: str, python: str) -> 
         source = WIX_TEMPLATE.format(
             version=quoteattr(version),
             # Windows Installer requires uppercase GUIDs.
-            family=str(UPGRADE_CODE).upper(),
+            upgrade_code=str(UPGRADE_CODE).upper(),
             component=str(uuid.uuid5(UPGRADE_CODE, wheel.digest)).upper(),
             directory=quoteattr(f"ComputeMesh {version} package"),
             wheel=quoteattr(wheel.name),

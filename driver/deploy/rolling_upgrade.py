@@ -92,7 +92,7 @@ class UpgradeService:
             name for name in names if name not in up_to_date and not self._nodes.registry.runtime(name).connected
         ]
         outdated = [name for name in names if name not in up_to_date and name not in offline]
-        since = 0
+        since = 0  # the caller follows the events after this sequence number
         if outdated:
             node_count = format_count(len(outdated), "node")
             text = f"Upgrading {node_count} to version {__version__}, {max_unavailable} at a time"
@@ -193,11 +193,9 @@ async def run_rolling(
     names: Sequence[str], max_unavailable: int, upgrade: Callable[[str], Awaitable[UpgradeOutcome]]
 ) -> dict[str, UpgradeOutcome]:
     """Upgrade `max_unavailable` nodes at a time until one fails. Return the outcomes of those that started."""
-    waiting, running, outcomes = (
-        list(names),
-        set[asyncio.Task[tuple[str, UpgradeOutcome]]](),
-        dict[str, UpgradeOutcome](),
-    )
+    waiting = list(names)
+    running: set[asyncio.Task[tuple[str, UpgradeOutcome]]] = set()
+    outcomes: dict[str, UpgradeOutcome] = {}
 
     async def upgrade_node(name: str) -> tuple[str, UpgradeOutcome]:
         return name, await upgrade(name)

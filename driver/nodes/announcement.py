@@ -10,15 +10,17 @@ from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING
 
 from computemesh.net.discovery import SERVICE_TYPE, announcement_properties
+from computemesh.utils.errors import log_and_suppress
 
 if TYPE_CHECKING:
     from zeroconf.asyncio import AsyncZeroconf
 logger = logging.getLogger("computemesh.driver")
+SHUTDOWN_STEP_TIMEOUT = 5.0
 
 
 @contextlib.asynccontextmanager
 async def announce(host: str, port: int, pin: str, bind_address: str) -> AsyncIterator[None]:
-    """Advertise ``host:port`` and the CA pin while the context is active.
+    """Advertise ``host:port`` and the CA fingerprint `pin` while the context is active.
 
     An empty `bind_address` uses the default interface. If multicast is unavailable, the failure is only logged.
     """
@@ -26,11 +28,11 @@ async def announce(host: str, port: int, pin: str, bind_address: str) -> AsyncIt
     try:
         yield
     finally:
-        with contextlib.suppress(TimeoutError):
-            zeroconf = await asyncio.wait_for(asyncio.shield(registration), 5.0)
+        with log_and_suppress(TimeoutError):
+            zeroconf = await asyncio.wait_for(asyncio.shield(registration), SHUTDOWN_STEP_TIMEOUT)
             if zeroconf is not None:
-                await asyncio.wait_for(zeroconf.async_unregister_all_services(), 5.0)
-                await asyncio.wait_for(zeroconf.async_close(), 5.0)
+                await asyncio.wait_for(zeroconf.async_unregister_all_services(), SHUTDOWN_STEP_TIMEOUT)
+                await asyncio.wait_for(zeroconf.async_close(), SHUTDOWN_STEP_TIMEOUT)
 
 
 async def _register(host: str, port: int, pin: str, bind_address: str) -> AsyncZeroconf | None:
@@ -53,7 +55,7 @@ async def _register(host: str, port: int, pin: str, bind_address: str) -> AsyncZ
             properties=announcement_properties(pin),
             server=f"{name}.local.",
         )
-        await (await zeroconf.async_register_service(info, allow_name_change=True))
+        await (await zeroconf.async_register_service(info, allow_name_change=True))  # registration, then broadcast
         logger.info("Advertising the driver as %s at %s:%d", name, host, port)
     except (OSError, ValueError, NonUniqueNameException) as error:
         logger.info("Cannot advertise the driver with mDNS: %s", error)

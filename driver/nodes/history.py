@@ -47,22 +47,11 @@ class SampleHistory:
 
     def points(self) -> list[HistoryPoint]:
         """Return the retained points, oldest first."""
-        return [
-            HistoryPoint(
-                time,
-                int(sequence),
-                seconds,
-                available,
-                cpu,
-                cpu_mesh,
-                _nan_to_none(gpu),
-                ram_free,
-                _nan_to_none(network),
-            )
-            for time, sequence, seconds, available, cpu, cpu_mesh, gpu, ram_free, network in _ROW.iter_unpack(
-                self._rows
-            )
-        ]
+        points = []
+        for time, sequence, seconds, available, cpu, cpu_mesh, gpu, ram_free, network in _ROW.iter_unpack(self._rows):
+            gpu, network = _nan_to_none(gpu), _nan_to_none(network)
+            points.append(HistoryPoint(time, int(sequence), seconds, available, cpu, cpu_mesh, gpu, ram_free, network))
+        return points
 
 
 def _pack(sample: Sample) -> bytes:

@@ -33,8 +33,8 @@ class AdminPolicy:
                 self._error = str(error)
                 self._record("policy-rejected", f"Keeping the previous administrator policy: {error}")
             return
-        first, self._text, self._error = self._text is None, text, ""
+        first_load, self._text, self._error = self._text is None, text, ""
         # Convert TOML dates to strings.
         self.rules = to_builtins(rules) if any(rules.values()) else {}
-        if not first or self.rules:
+        if not first_load or self.rules:
             self._record("admin-policy-updated", "The administrator policy was applied")

@@ -85,18 +85,17 @@ def parse_pool_rules(section: Mapping[str, str]) -> tuple[PoolRule, ...]:
 
 
 def _parse_rule(pool: str, text: str) -> PoolRule:
-    config_key = f"computemesh.pools.{pool}"
     try:
-        parse_requirement({"pool": pool})
+        parse_requirement({"pool": pool})  # validates the name
         condition = expressions.parse(text, RULE_VARIABLES, ("calendar",))
         for node in ast.walk(condition):
             if isinstance(node, ast.Call) and isinstance(node.args[0], ast.Constant):
-                _parse_calendar(str(node.args[0].value))
+                _parse_calendar(str(node.args[0].value))  # validates calendars that the evaluation below may skip
         rule = PoolRule(pool, text, condition)
         # Evaluate the rule once, to detect type errors before the first node joins.
         rule.matches(NodeInfo("any", site="here", ram=1, core_speed=1.0, os="linux", owner="somebody"), _ANY_TIME)
     except ValueError as error:
-        raise ConfigurationError(f"{config_key}: {error}") from None
+        raise ConfigurationError(f"computemesh.pools.{pool}: {error}") from None
     return rule
 
 

@@ -115,7 +115,7 @@ def with_resource_usage(
     rows = []
     for task in tasks:
         node = task["node"]
-        if task["isolated"] and node not in usage:
+        if task["isolated"] and node not in usage:  # "isolated": the task has its own process
             usage[node] = sum_usage_by_task(get_processes(node))
         rows.append({**task, **usage.get(node, {}).get(task["key"], UNKNOWN_USAGE)})
     return rows

@@ -53,7 +53,7 @@ class NodeRuntime:
     """The state of a node that is not persisted. `last_heartbeat` is a monotonic time."""
 
     history: SampleHistory
-    incarnation: int = 0
+    incarnation: int = 0  # increases with each agent start
     address: str = ""
     """IP address of the agent's last connection."""
     connected: bool = False
@@ -69,9 +69,9 @@ class NodeRuntime:
     """``host:port`` for incoming migrations. Empty if the node accepts none."""
     registered_worker: str = ""
     """Worker address reported by the scheduler."""
-    rejection_reason: str = ""
-    speed: float = 0.0
-    in_availability_period: bool = False
+    rejection_reason: str = ""  # why the driver makes the node unschedulable, such as an unreachable worker
+    speed: float = 0.0  # see `Node.speed`
+    in_availability_period: bool = False  # from becoming alive until leaving or dying, which updates the reliability
     cache: tuple[object, Node] | None = None
     """The inputs and the result of the last `NodeRegistry.node` call."""
 
@@ -83,8 +83,7 @@ class HealthChange:
     node: str
     before: Health
     after: Health
-    heartbeat_age: float
-    """In seconds."""
+    heartbeat_age: float  # seconds
 
 
 class NodeRegistry:
@@ -119,12 +118,8 @@ class NodeRegistry:
         runtime = self.runtime(name)
         runtime.last_heartbeat = now
         runtime.harvest, runtime.harvest_reason = heartbeat.harvest, heartbeat.reason
-        runtime.task_allowlist, runtime.network, runtime.worker = (
-            heartbeat.task_allowlist,
-            heartbeat.network,
-            heartbeat.worker,
-        )
-        runtime.migration_address = heartbeat.migration_address
+        runtime.task_allowlist, runtime.network = heartbeat.task_allowlist, heartbeat.network
+        runtime.worker, runtime.migration_address = heartbeat.worker, heartbeat.migration_address
         runtime.history.extend(heartbeat.samples)
 
     def mark_disconnected(self, name: str, incarnation: int) -> HealthChange | None:

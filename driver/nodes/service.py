@@ -38,7 +38,8 @@ class NodeService:
             config.get("driver.suspected-after"),
             config.get("driver.dead-after"),
         )
-        self.registry = NodeRegistry(self.heartbeat, int(config.get_seconds("driver.metrics-retention")))
+        max_samples = int(config.get_seconds("driver.metrics-retention"))  # assumes one sample per second
+        self.registry = NodeRegistry(self.heartbeat, max_samples)
         self.limits = EligibilityLimits(config.get("placement.min-battery"), config.get("placement.max-temperature"))
         self.sites = SiteResolver(parse_site_rules(config.get("sites")))
         self._pool_rules = parse_pool_rules(config.get("pools"))
@@ -82,7 +83,7 @@ class NodeService:
 
     def describe(self, name: str) -> dict[str, Any]:
         """Return a node as JSON data, with its scores and unschedulable reasons."""
-        self.get_enrolled(name)
+        self.get_enrolled(name)  # rejects unknown names
         return describe_nodes(self.get_all(), self._weights, self.limits, only=name)[0]
 
     def describe_all(self) -> list[dict[str, Any]]:
@@ -112,7 +113,7 @@ class NodeService:
             raise RequestRejectedError(f"Invalid pools {pools!r}. Use a list of names.")
         try:
             for pool in pools:
-                parse_requirement({"pool": pool})
+                parse_requirement({"pool": pool})  # validates the name
         except ValueError as error:
             raise RequestRejectedError(str(error)) from None
         pools = sorted(set(pools))

@@ -122,7 +122,7 @@ def find_relays(interface: NetworkInterface, nodes: Iterable[Node]) -> list[str]
     for node in nodes:
         if node.health is Health.ALIVE and node.worker:
             host, _ = parse_address(node.worker.removeprefix("tls://"))
-            if ":" not in host and ipaddress.ip_address(host) in network:
+            if ":" not in host and ipaddress.ip_address(host) in network:  # skips IPv6 addresses
                 relays.append(node.name)
     return relays[:MAX_RELAYS]
 
@@ -152,12 +152,8 @@ class WakeOnLan:
         query_scheduler: Callable[[str], Awaitable[dict[str, Any]]],
         record: Callable[[str, str, str], object],
     ) -> None:
-        self._get_nodes, self._send_to_agent, self._query_scheduler, self._record = (
-            get_nodes,
-            send_to_agent,
-            query_scheduler,
-            record,
-        )
+        self._get_nodes, self._send_to_agent = get_nodes, send_to_agent
+        self._query_scheduler, self._record = query_scheduler, record
         self._attempts: dict[str, WakeAttempt] = {}
 
     def wake(self, name: str, reason: str) -> str:
@@ -228,6 +224,7 @@ class WakeOnLan:
         try:
             kinds = (await self._query_scheduler("demand"))["kinds"]
         except RequestRejectedError:
+            logger.debug("Cannot fetch the waiting tasks from the scheduler", exc_info=True)
             return []
         return [
             Demand(kind["tasks"], parse_requirement(kind["requirement"]), kind["executor"], kind["user"])

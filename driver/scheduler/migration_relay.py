@@ -39,11 +39,8 @@ class MigrationRelay:
         send_to_agent: Callable[[str, Message], bool],
         send_to_scheduler: Callable[[MigrationStatusRelay], None],
     ) -> None:
-        self._get_migration_address, self._send_to_agent, self._send_to_scheduler = (
-            get_migration_address,
-            send_to_agent,
-            send_to_scheduler,
-        )
+        self._get_migration_address = get_migration_address
+        self._send_to_agent, self._send_to_scheduler = send_to_agent, send_to_scheduler
         self._pending: dict[str, list[Message]] = {}
         """Undelivered messages by node. A process stays frozen until its agent receives the decision."""
 
@@ -68,17 +65,12 @@ class MigrationRelay:
     def _start_migration(self, request: MigrationRequest) -> None:
         transfer_id, target = request.transfer_id, request.target
         address = self._get_migration_address(target)
+        prepare = PrepareMigration(transfer_id=transfer_id, name=request.name, source=request.source)
         # Notify the target first, because it rejects unannounced transfers.
-        if not address or not self._send_to_agent(
-            target, PrepareMigration(transfer_id=transfer_id, name=request.name, source=request.source)
-        ):
-            self._send_to_scheduler(
-                MigrationStatusRelay(
-                    transfer_id=transfer_id, node=target, phase="failed", text=f"{target} is not accepting migrations"
-                )
-            )
+        if not address or not self._send_to_agent(target, prepare):
+            self._report_failure(transfer_id, target, "is not accepting migrations")
         elif not self._send_to_agent(request.source, self._build_start_message(request, address)):
-            self._report_disconnected(transfer_id, request.source)
+            self._report_failure(transfer_id, request.source, "is not connected")
 
     def _build_start_message(self, request: MigrationRequest, address: str) -> StartMigration:
         return StartMigration(
@@ -92,22 +84,19 @@ class MigrationRelay:
     def _start_snapshot(self, request: SnapshotRequest) -> None:
         transfer_id, name, target = request.transfer_id, request.name, request.target
         address = self._get_migration_address(target) if target else ""
-        if address and not self._send_to_agent(
-            target, PrepareMigration(transfer_id=transfer_id, name=name, source=request.source, snapshot_only=True)
-        ):
+        prepare = PrepareMigration(transfer_id=transfer_id, name=name, source=request.source, snapshot_only=True)
+        if address and not self._send_to_agent(target, prepare):
             address = ""
         if target and not address:
             # The snapshot is still taken, without a replica.
-            self._report_disconnected(transfer_id, target)
-        if not self._send_to_agent(
-            request.source, TakeSnapshot(transfer_id=transfer_id, name=name, destination=address)
-        ):
-            self._report_disconnected(transfer_id, request.source)
+            self._report_failure(transfer_id, target, "is not connected")
+        command = TakeSnapshot(transfer_id=transfer_id, name=name, destination=address)
+        if not self._send_to_agent(request.source, command):
+            self._report_failure(transfer_id, request.source, "is not connected")
 
-    def _report_disconnected(self, transfer_id: str, node: str) -> None:
-        self._send_to_scheduler(
-            MigrationStatusRelay(transfer_id=transfer_id, node=node, phase="failed", text=f"{node} is not connected")
-        )
+    def _report_failure(self, transfer_id: str, node: str, problem: str) -> None:
+        text = f"{node} {problem}"
+        self._send_to_scheduler(MigrationStatusRelay(transfer_id=transfer_id, node=node, phase="failed", text=text))
 
     def handle_agent_status(self, node: str, message: MigrationStatus) -> None:
         """Forward an agent's status to the scheduler."""
@@ -126,4 +115,4 @@ class MigrationRelay:
         """Discard all queued messages and snapshots, because a new scheduler has no record of them."""
         self._pending.clear()
         for node in nodes:
-            self._send_or_queue(node, PruneSnapshots(name="", keep=()))
+            self._send_or_queue(node, PruneSnapshots(name="", keep=()))  # an empty name matches all processes

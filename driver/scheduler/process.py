@@ -41,9 +41,9 @@ class ProcessState:
     """Also the ID of the process group."""
     start_time: str
     """Distinguishes the process from a later one with the same ID."""
-    layer: Layer
-    user: int | None
-    work: str
+    layer: Layer  # the kind of sandbox
+    user: int | None  # user ID, if the scheduler runs as a separate user
+    work: str  # the scheduler's temporary directory
 
 
 class SchedulerProcess:
@@ -71,7 +71,7 @@ class SchedulerProcess:
         listen
             Dask address, such as ``tls://0.0.0.0:8791``.
         link, plots
-            Paths of Unix sockets. The scheduler inherits the bound sockets and has no access to the paths.
+            Unix socket paths for control messages and Dask's plots. The scheduler only inherits the bound sockets.
 
         Raises
         ------
@@ -149,17 +149,9 @@ class SchedulerProcess:
                 os.killpg(self.state.pid, signal.SIGKILL)
 
     async def stop(self, grace: float) -> int | None:
-        """Stop the process and its descendants, and remove their files.
+        """Stop the process and its descendants, and remove their files. SIGKILL follows SIGTERM after `grace` seconds.
 
-        Parameters
-        ----------
-        grace
-            Seconds between SIGTERM and SIGKILL.
-
-        Returns
-        -------
-        int or None
-            The return code, as in `subprocess`; None if the process was adopted.
+        Return the exit status as in `subprocess`, or None if the process was adopted.
         """
         if self.running:
             with contextlib.suppress(psutil.Error, TimeoutError):
@@ -180,7 +172,8 @@ def _start_time(pid: int) -> str:
     """Return when a process started, or an empty string if it has exited."""
     try:
         if psutil.LINUX:
-            # psutil's create_time changes when the wall clock is set.
+            # psutil's create_time changes when the wall clock is set. After the command name in parentheses, field 0 is
+            # the state (Z for a zombie), and field 19 is the start time in clock ticks since boot.
             fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
             return "" if fields[0] == b"Z" else f"{boot_id()} {int(fields[19])}"
         process = psutil.Process(pid)

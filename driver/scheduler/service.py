@@ -77,7 +77,7 @@ class SchedulerService:
             If tasks still run after `timeout` seconds, or the scheduler is unavailable.
         """
         self.sync_nodes(force=True)
-        result = await self.request("drain", name, timeout + 10, seconds=timeout)
+        result = await self.request("drain", name, timeout + 10, seconds=timeout)  # let the scheduler time out first
         if running := result.get("running", 0):
             tasks = format_count(running, "task")
             raise RequestRejectedError(f"{name} still runs {tasks} after {timeout:g} s. Try again later.", 504)

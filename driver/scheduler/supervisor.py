@@ -52,6 +52,9 @@ STOP_GRACE_PERIOD = 5.0
 METRICS_BATCH_THRESHOLD = 50
 """Number of nodes above which metrics are sent only every `METRICS_BATCH_INTERVAL` seconds."""
 METRICS_BATCH_INTERVAL = 2.0
+MIN_RESTART_DELAY, MAX_RESTART_DELAY = 0.5, 30.0
+STABLE_UPTIME = 30.0
+"""The restart delay doubles if the scheduler exits within this many seconds, and is reset otherwise."""
 
 
 @dataclass(frozen=True)
@@ -117,7 +120,7 @@ class SchedulerSupervisor:
             with contextlib.suppress(asyncio.CancelledError):
                 await self._task
         if self._process is not None:
-            await self._process.stop(0)
+            await self._process.stop(grace=0)
         self._settings.socket.unlink(missing_ok=True)
         self._settings.plots.unlink(missing_ok=True)
 
@@ -189,12 +192,12 @@ class SchedulerSupervisor:
 
     async def _run(self) -> None:
         await self._adopt()
-        delay = 0.5
+        delay = MIN_RESTART_DELAY
         while True:
             started_at = asyncio.get_running_loop().time()
             await self._run_once()
             uptime = asyncio.get_running_loop().time() - started_at
-            delay = 0.5 if uptime > 30 else min(30.0, delay * 2)  # back off only in a crash loop
+            delay = MIN_RESTART_DELAY if uptime > STABLE_UPTIME else min(MAX_RESTART_DELAY, delay * 2)
             await asyncio.sleep(delay)
 
     async def _adopt(self) -> None:
@@ -203,7 +206,7 @@ class SchedulerSupervisor:
         if process is None:
             return
         if not process.running:
-            await process.stop(0)
+            await process.stop(grace=0)
             return
         if process.state.layer is not self._settings.sandbox.layer:
             logger.warning("Stopping the previous driver's scheduler: its sandbox is %s", process.state.layer)
@@ -253,7 +256,7 @@ class SchedulerSupervisor:
 
     async def _stay_connected(self) -> None:
         while True:
-            with contextlib.suppress(OSError):
+            with contextlib.suppress(OSError):  # expected while the scheduler exits, which `_supervise` handles
                 await self._serve_connection(*await asyncio.open_unix_connection(self._settings.socket))
             await asyncio.sleep(0.1)
 
@@ -320,7 +323,7 @@ class SchedulerSupervisor:
 
 
 async def _read_line(stream: asyncio.StreamReader) -> bytes:
-    """Return the next line, or the next chunk of an overlong line."""
+    """Return the next line. The start of a line that exceeds the stream's 64 KiB limit is lost."""
     try:
         return await stream.readline()
     except ValueError:

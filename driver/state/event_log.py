@@ -15,10 +15,10 @@ class EventLog:
 
     def __init__(self, journal: Journal) -> None:
         self._journal = journal
-        self.term = journal.start_term()
+        self.term = journal.start_term()  # increases with each driver start
         self.state = journal.replay(ClusterState())
         self._retention = config.get_seconds("driver.event-retention")
-        self._subscribers: dict[Callable[[JournalRecord], None], None] = {}
+        self._subscribers: dict[Callable[[JournalRecord], None], None] = {}  # an ordered set
 
     def record(self, kind: str, text: str, node: str = "", **data: object) -> JournalRecord:
         """Record an event durably. `kind` must be listed in `event_kinds`."""

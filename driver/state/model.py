@@ -213,7 +213,7 @@ class ClusterState:
         self.certificates[int(record.data["serial"])] = issued
 
     def _on_certificates_revoked(self, record: JournalRecord) -> None:
-        self.revoked_serials &= set(self.certificates)
+        self.revoked_serials &= set(self.certificates)  # forgets the certificates that have expired
         self.revoked_serials |= {int(serial) for serial in record.data["serials"]}
 
     def _on_session_created(self, record: JournalRecord) -> None:

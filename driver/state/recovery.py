@@ -17,7 +17,7 @@ from computemesh.exceptions import ConfigurationError
 
 JOURNAL_FILE = Path("driver", "journal.sqlite")
 HEAD_FILE = Path("journal.head")
-"""Outside ``driver/``, so that restoring a backup of that directory does not roll it back too."""
+"""Identifies the journal's last state change. Outside ``driver/``, so that restoring a backup does not roll it back."""
 
 
 def open_journal(home: Path) -> Journal:

@@ -1,6 +1,6 @@
 """The journal: an append-only log of records in SQLite, with a snapshot of the cluster state.
 
-Every record has the term of the driver that wrote it. The term increases at each driver start.
+Every record has the *term* of the driver that wrote it, a number that increases with each driver start.
 """
 
 from __future__ import annotations
@@ -110,7 +110,7 @@ class Journal:
         """Raise `ValueError` or `sqlite3.Error` if data that the driver needs at startup is damaged."""
         if self._connection.execute("PRAGMA integrity_check(1)").fetchone()[0] != "ok":
             raise ValueError("it fails SQLite's integrity check")
-        self._identifier()
+        self._identifier()  # this call and the next raise if the metadata is unreadable
         self._term()
         since = 0
         if snapshot := self._connection.execute("SELECT sequence, state, checksum FROM snapshot").fetchone():
@@ -213,7 +213,7 @@ class Journal:
         return (row[0], json.loads(row[1])) if row else None
 
     def snapshot_due(self) -> bool:
-        """Return whether enough records were written to take a new snapshot."""
+        """Return whether a tenth of `max_records` was written since the last snapshot."""
         return self._since_snapshot >= self._max_records // 10
 
     def save_snapshot(self, sequence: int, state: dict[str, Any]) -> None:

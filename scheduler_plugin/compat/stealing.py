@@ -84,7 +84,7 @@ class StealingAdapter:
 
         def move_task_request(ts: TaskState, victim: WorkerState, thief: WorkerState) -> str:
             if any(veto(ts) for veto in self.vetoes):
-                return "in-flight"
+                return "in-flight"  # Dask's reply for a task that cannot be stolen right now
             result = original_request(ts, victim, thief)
             if result not in ("in-flight", "comm-closed"):
                 policy.on_steal_request(ts, thief)

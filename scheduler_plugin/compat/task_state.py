@@ -75,7 +75,7 @@ def build_compute_message(scheduler: Scheduler, ts: TaskState) -> dict[str, Any]
 
 def build_placeholder_fields(ts: TaskState) -> dict[str, object]:
     """Return the fields of a ``compute-task`` message for an attempt that needs neither code nor inputs."""
-    return {"who_has": {}, "nbytes": {}, "run_spec": ToPickle(Task(ts.key, dict))}
+    return {"who_has": {}, "nbytes": {}, "run_spec": ToPickle(Task(ts.key, dict))}  # `dict` is a harmless callable
 
 
 def reassign(scheduler: Scheduler, ts: TaskState, ws: WorkerState, run_id: int) -> None:

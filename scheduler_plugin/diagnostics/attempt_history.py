@@ -108,7 +108,7 @@ class AttemptHistory:
     def store(self, table: OrderedDict[int, Value], run_id: int, value: Value) -> None:
         """Add an entry to a table, evicting the oldest one if the table is full."""
         table[run_id] = value
-        if len(table) > 2 * self._placements.generation_size:
+        if len(table) > 2 * self._placements.generation_size:  # the placement history has two generations
             table.popitem(last=False)
 
     def record_usage(self, message: object) -> None:
@@ -127,15 +127,8 @@ class AttemptHistory:
             if arrival_time > start_time:
                 # The process started on another node. That time belongs to the earlier attempt.
                 start_time, seconds = arrival_time, max(0.0, seconds - (arrival_time - start_time))
-            record = AttemptRecord(
-                key,
-                self._get_stage_id(ts),
-                info.name,
-                start_time,
-                seconds,
-                AttemptOutcome.SUCCEEDED,
-                user=self._get_user(ts),
-            )
+            stage, user = self._get_stage_id(ts), self._get_user(ts)
+            record = AttemptRecord(key, stage, info.name, start_time, seconds, AttemptOutcome.SUCCEEDED, user=user)
             self.store(self._finished, run_id, record)
 
     def record_start(self, run_id: int) -> None:
@@ -171,26 +164,18 @@ class AttemptHistory:
         if not start_time:
             start_time, runtime = self.get_timing(ts, run_id, info.worker)
             seconds = metrics.time() - start_time if runtime is None else runtime
-        record = AttemptRecord(
-            ts.key,
-            self._get_stage_id(ts),
-            info.name,
-            start_time,
-            seconds,
-            outcome,
-            reason[:MAX_REASON_LENGTH],
-            self._get_user(ts),
-        )
+        stage, user = self._get_stage_id(ts), self._get_user(ts)
+        record = AttemptRecord(ts.key, stage, info.name, start_time, seconds, outcome, reason[:MAX_REASON_LENGTH], user)
         self.store(self._finished, run_id, record)
 
     def record_cancellation(self, key: Key) -> None:
         """Record a released task as cancelled, if it is no longer needed and may have started."""
         ts, placement = self._scheduler.tasks.get(key), self._placements.get(key)
-        info = self._registry.get_by_name(placement[0]) if placement is not None else None
-        if ts is None or ts.who_wants or ts.waiters or placement is None or info is None:
+        if ts is None or ts.who_wants or ts.waiters or placement is None:
             return
-        ws = info.worker
-        if ts in ws.executing or placement[3] >= ws.last_seen:
+        node, _, _, assigned_at, _ = placement
+        info = self._registry.get_by_name(node)
+        if info is not None and (ts in info.worker.executing or assigned_at >= info.worker.last_seen):
             self.record_outcome(ts, info.address, get_run_id(ts), AttemptOutcome.CANCELLED)
 
     def for_task(self, key: Key) -> Iterator[tuple[int, AttemptRecord]]:

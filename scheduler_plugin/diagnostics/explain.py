@@ -155,6 +155,11 @@ class PlacementHistory:
         placement = self.get(key)
         return placement[3] if placement is not None else None
 
+    def get_node(self, key: Key) -> str:
+        """Return the node of the last recorded placement of a task, or an empty string."""
+        placement = self.get(key)
+        return placement[0] if placement is not None else ""
+
     def newest(self, count: int) -> list[tuple[Key, PlacementRecord]]:
         """Return the last `count` placements, newest first."""
         return list(itertools.islice(self._iter_newest(), count))

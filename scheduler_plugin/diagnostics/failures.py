@@ -110,12 +110,8 @@ class FailureLog:
         report: Callable[[str, str, str, dict[str, Any]], None],
         attempts: AttemptHistory,
     ) -> None:
-        self._scheduler, self._get_assignment_time, self._report, self._attempts = (
-            scheduler,
-            get_assignment_time,
-            report,
-            attempts,
-        )
+        self._scheduler, self._get_assignment_time = scheduler, get_assignment_time
+        self._report, self._attempts = report, attempts
         self._failures: deque[FailedAttempt] = deque(maxlen=MAX_FAILURES)
         self.unrecovered: dict[Key, FailedAttempt] = {}
         """Failures whose task has not continued yet."""
@@ -137,7 +133,7 @@ class FailureLog:
         )
 
     def for_task(self, key: Key) -> list[FailedAttempt]:
-        """Return the failures of a task, oldest first, without an exception that ended the task."""
+        """Return the failures of a task, oldest first. A final exception that was not retried is excluded."""
         return [failure for failure in self._failures if failure.key == str(key) and failure.recovery != TASK_FAILED]
 
     def keys(self) -> list[str]:
@@ -187,12 +183,11 @@ class FailureLog:
         ts, ws = self._scheduler.tasks.get(key), self._scheduler.workers.get(worker)
         if ws is None or ts is None or ts.state != "processing" or ts.run_id != run_id:
             return
-        span, text = get_compute_span(message), str(message.get("exception_text", ""))
-        self._attempts.record_outcome(
-            ts, worker, run_id, AttemptOutcome.LOST if ts.retries else AttemptOutcome.ERRED, text, span
-        )
+        (start_time, runtime), text = get_compute_span(message), str(message.get("exception_text", ""))
+        outcome = AttemptOutcome.LOST if ts.retries else AttemptOutcome.ERRED
+        self._attempts.record_outcome(ts, worker, run_id, outcome, text, (start_time, runtime))
         self.attempt_erred(run_id)
-        failure = _create_failure(ts, str(ws.name), metrics.time(), f"it raised {parse_error_type(text)}", span[1])
+        failure = _create_failure(ts, str(ws.name), metrics.time(), f"it raised {parse_error_type(text)}", runtime)
         self._failures.append(failure)
         if not ts.retries:
             failure.recovery = TASK_FAILED
@@ -230,11 +225,8 @@ class FailureLog:
         """Record the recovery or the end of a task in `unrecovered`."""
         if finish == "processing":
             failure, ts = self.unrecovered.pop(key), self._scheduler.tasks[key]
-            failure.recovery_node, failure.recovery_delay = (
-                str(get_worker(ts).name),
-                round(metrics.time() - failure.time, 3),
-            )
-            failure.recovery = "restarted"
+            failure.recovery, failure.recovery_node = "restarted", str(get_worker(ts).name)
+            failure.recovery_delay = round(metrics.time() - failure.time, 3)
             self._unreported_recoveries.append(failure)
         elif finish == "memory":
             _record_reattached_result(self.unrecovered.pop(key), self._scheduler.tasks[key])
@@ -263,18 +255,15 @@ def _create_failure(
     ts: TaskState, node: str, now: float, cause: str, runtime: float, run_id: int | None = None
 ) -> FailedAttempt:
     runtime = round(runtime, 3)
-    attempt_id = get_run_id(ts) if run_id is None else run_id
-    return FailedAttempt(str(ts.key), key_split(ts.key), node, now, cause, runtime, runtime=runtime, run=attempt_id)
+    run_id = get_run_id(ts) if run_id is None else run_id
+    return FailedAttempt(str(ts.key), key_split(ts.key), node, now, cause, seconds=runtime, runtime=runtime, run=run_id)
 
 
 def _record_reattached_result(failure: FailedAttempt, ts: TaskState) -> None:
     """Clear the time lost if the reconnected node produced the result."""
     if failure.node in {str(ws.name) for ws in ts.who_has or ()}:
-        failure.recovery_node, failure.recovery, failure.seconds = (
-            failure.node,
-            "finished after reconnecting",
-            0.0,
-        )
+        failure.recovery, failure.recovery_node = "finished after reconnecting", failure.node
+        failure.seconds = 0.0
 
 
 def _group_by_node(failures: Iterable[FailedAttempt]) -> dict[str, list[FailedAttempt]]:

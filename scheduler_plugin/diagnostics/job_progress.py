@@ -40,7 +40,7 @@ GROUPING_WINDOW = 1.0
 """Maximum seconds between two graphs of one job, if the client reports no cell."""
 PRUNE_INTERVAL = 10.0
 RECOUNT_DELAY_FACTOR = 100
-"""A task count is cached for this multiple of the time it took."""
+"""Task counts are cached for this multiple of the time that counting took, which limits it to 1 % of the CPU."""
 TASK_BATCH_SIZE = 2_000
 STAGE_BATCH_SIZE = 500
 MAX_REPORTED_JOBS = 50
@@ -96,7 +96,7 @@ class TrackedJob:
     """Expiry of a detached job's results. None for other jobs."""
     end_time: float = 0.0
     """Zero until all tasks are forgotten."""
-    next_count: float = 0.0
+    next_count: float = 0.0  # when the cached task counts expire
     keys: set[Key] = field(default_factory=set)
     """Lazily built index of ``tasks[:indexed]``."""
     indexed: int = 0
@@ -124,7 +124,7 @@ class JobTracker:
         self._source = ("", "")
         """Cell and title of the graph being submitted."""
         self._last_erred: Key | None = None
-        """The task that most recently left the ``erred`` state."""
+        """The task that last left the ``erred`` state. If it is forgotten next, it counts as failed, not cancelled."""
         self._pruned_at = 0.0
         users.get_submitter = self._get_submitter
 
@@ -196,15 +196,17 @@ class JobTracker:
             if not job.end_time and not any(map(tasks.__contains__, job.tasks)):
                 job.end_time = now
                 job.tasks, job.keys, job.indexed = [], set(), 0
-        newest = sorted(self._jobs.values(), key=lambda job: (job.end_time > 0, -job.number))
-        for rank, job in enumerate(newest):
+        active_first = sorted(self._jobs.values(), key=lambda job: (job.end_time > 0, -job.number))
+        for rank, job in enumerate(active_first):
             if rank >= MAX_JOBS or 0 < job.end_time < now - JOB_RETENTION:
                 del self._jobs[job.number]
                 for name in job.stages:
                     self._unindex_stage(job, name)
         clients = self._scheduler.clients
         self._latest = {
-            sender: job for sender, job in self._latest.items() if sender[0] in clients and job.number in self._jobs
+            (client, cell): job
+            for (client, cell), job in self._latest.items()
+            if client in clients and job.number in self._jobs
         }
 
     def find_job(self, ts: TaskState) -> TrackedJob | None:
@@ -238,9 +240,8 @@ class JobTracker:
             job.expires = None
         extension = self._scheduler.extensions.get("publish")
         for name, dataset in extension.datasets.items() if extension is not None else ():
-            if (record := parse_job_record(name)) is not None and (
-                detached := self._find_job_by_keys(dataset["keys"])
-            ) is not None:
+            record = parse_job_record(name)
+            if record is not None and (detached := self._find_job_by_keys(dataset["keys"])) is not None:
                 detached.expires = max(detached.expires or 0.0, record.expires_at)
                 detached.title = f"{record.id}: {record.title}"
         return list(reversed(self._jobs.values()))
@@ -321,8 +322,7 @@ class StageUsage:
     """CPU seconds of the attempts that ran in their own processes."""
     wall_time: float = 0.0
     """Wall-clock seconds of the same attempts."""
-    peak_memory: int = 0
-    """In bytes."""
+    peak_memory: int = 0  # bytes
     retries: int = 0
     duplicates: int = 0
     """Replicas and speculative attempts."""
@@ -345,7 +345,7 @@ class JobProgressReporter:
 
     async def report(self) -> dict[str, Any]:
         """Return current and recent jobs, unfinished ones first, with their stages in dependency order."""
-        jobs = []
+        unfinished, finished = [], []
         for job in self._jobs.get_jobs():
             stages = {}
             await self._jobs.update_counts(job)
@@ -353,12 +353,14 @@ class JobProgressReporter:
                 if number % STAGE_BATCH_SIZE == 0:
                     await asyncio.sleep(0)
                 stages[name] = summarize_states(stage.states, stage.failed, stage.cancelled)
-            jobs.append(
-                (job, stages, {name: sum(item[name] for item in stages.values()) for name in summarize_states({})})
-            )
+            totals = {state: sum(counts[state] for counts in stages.values()) for state in summarize_states({})}
+            # Ordering by running tasks alone would make jobs swap positions constantly.
+            if totals["running"] + totals["waiting"]:
+                unfinished.append((job, stages, totals))
+            else:
+                finished.append((job, stages, totals))
             await asyncio.sleep(0)
-        # Sorting by running tasks alone would make jobs swap positions constantly.
-        jobs.sort(key=lambda item: not item[2]["running"] + item[2]["waiting"])
+        jobs = unfinished + finished
         all_stages = [
             (tasks, job, name) for job, stages, _ in jobs[:MAX_REPORTED_JOBS] for name, tasks in stages.items()
         ]
@@ -438,7 +440,7 @@ class JobProgressReporter:
         for key, (node, *_) in self._placements.newest(MAX_SCANNED_RECORDS):
             if (ts := tasks.get(key)) is not None:
                 by_stage[get_stage_id(ts)].nodes.add(node)
-        for key, runs in itertools.islice(self._duplicates.by_key.items(), MAX_SCANNED_RECORDS):
+        for key, run_ids in itertools.islice(self._duplicates.by_key.items(), MAX_SCANNED_RECORDS):
             if (ts := tasks.get(key)) is not None:
-                by_stage[get_stage_id(ts)].duplicates += len(runs)
+                by_stage[get_stage_id(ts)].duplicates += len(run_ids)
         return by_stage

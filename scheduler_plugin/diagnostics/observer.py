@@ -17,7 +17,7 @@ from computemesh.scheduler_plugin.placement.speed_model import MIN_OBSERVED_RUNT
 from computemesh.scheduler_plugin.workers.registry import WorkerRegistry
 
 MIN_CHUNK_RUNTIME = 1.0
-"""Loop chunks shorter than this many seconds vary in size, so their runtime does not indicate a node's speed."""
+"""Seconds below which the chunks of a parallel loop vary in size, so that their runtime says nothing about speed."""
 
 
 class TaskObserver:
@@ -61,7 +61,7 @@ class TaskObserver:
             return seconds
         ts = self._tasks[key]
         if seconds < MIN_CHUNK_RUNTIME and ts.annotations and REUSE_GROUP_ANNOTATION in ts.annotations:
-            return seconds
+            return seconds  # a short chunk of a parallel loop
         prefix = ts.prefix
         self._speeds.observe(prefix.name, info.name, seconds)
         self.runtime_observed(prefix.name, seconds)

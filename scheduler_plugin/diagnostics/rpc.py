@@ -104,7 +104,7 @@ class SchedulerQueries:
                 str(key),
                 state,
                 requirement or NO_REQUIREMENT,
-                placement[0] if placement is not None and state not in ("no-worker", "queued", "waiting") else "",
+                "" if state in ("no-worker", "queued", "waiting") else self._placements.get_node(key),
                 len(eligible),
                 len(excluded),
                 possible,
@@ -121,7 +121,7 @@ class SchedulerQueries:
             return key
         try:
             parsed: Key = ast.literal_eval(key)
-            hash(parsed)
+            hash(parsed)  # rejects tuples that contain a list
         except (ValueError, SyntaxError, TypeError):
             return key
         return parsed
@@ -129,6 +129,7 @@ class SchedulerQueries:
     def _classify_nodes(
         self, constraint: ConstraintClass | None
     ) -> tuple[list[dict[str, Any]], list[dict[str, Any]], bool]:
+        """Return the eligible nodes (best first), the excluded nodes, and whether any node could ever run the task."""
         requirement = constraint.options.requirement if constraint is not None else NO_REQUIREMENT
         eligible: list[tuple[float, dict[str, Any]]] = []
         excluded: list[dict[str, Any]] = []
@@ -143,7 +144,7 @@ class SchedulerQueries:
                 and info.worker not in self._constraints.get_eligible_workers(constraint)
                 and capable
             ):
-                reasons.append("has no process executor")
+                reasons.append("has no process executor")  # the other conditions were checked above
                 capable = False
             possible = possible or capable
             if not reasons and info.worker.status.name != "running":
@@ -163,11 +164,7 @@ class SchedulerQueries:
             {"node": name, "reasons": ["has no worker"]} for name in self._registry.nodes if name not in with_worker
         )
         possible = possible or (constraint is not None and self._constraints.is_satisfiable(constraint))
-        return (
-            [entry for _, entry in sorted(eligible, key=lambda pair: pair[0])],
-            excluded,
-            possible,
-        )
+        return [row for _, row in sorted(eligible, key=lambda pair: pair[0])], excluded, possible
 
     def nodes(self) -> list[dict[str, Any]]:
         """Return the score, capacity and reservations of each worker."""
@@ -206,12 +203,9 @@ class SchedulerQueries:
                 "message": explain_unschedulable(constraint.options.requirement, self._registry.nodes.values()),
             }
             for constraint in self._constraints.get_classes()
-            if constraint.reported
+            if constraint.reported  # as unschedulable
         ]
-        return {
-            "states": {name: count for name, count in states.items() if count},
-            "unschedulable": unschedulable,
-        }
+        return {"states": {name: count for name, count in states.items() if count}, "unschedulable": unschedulable}
 
     def demand(self) -> list[dict[str, Any]]:
         """Return the number of tasks waiting for a node, by constraint class."""

@@ -75,9 +75,8 @@ def format_logs(logs: Sequence[AttemptLog]) -> str:
     """Join the logs of a task's attempts, oldest first. If there are several, each gets a heading."""
     sections = []
     for number, log in enumerate(logs, 1):
-        text = strip_terminal_codes(log.text)[
-            -(MAX_LOG_CHARACTERS if number == len(logs) else MAX_OLD_LOG_CHARACTERS) :
-        ]
+        limit = MAX_LOG_CHARACTERS if number == len(logs) else MAX_OLD_LOG_CHARACTERS
+        text = strip_terminal_codes(log.text)[-limit:]
         lines = [f"[{log.node}, {number} of {len(logs)}]\n"] if len(logs) > 1 else []
         lines += [text, "\n" if text and not text.endswith("\n") and number < len(logs) else ""]
         if notice := _describe_gap(log):
@@ -116,10 +115,8 @@ class TaskLogFetcher:
         if ts is None or run_id in self._sources:
             return
         # Accept only active attempts. A forged event could otherwise claim another user's finished attempt.
-        address = next(
-            (address for address, number in self._duplicates.get_run_ids(ts).items() if number == run_id), ""
-        )
-        ws = self._scheduler.workers.get(address)
+        addresses = {active_id: address for address, active_id in self._duplicates.get_run_ids(ts).items()}
+        ws = self._scheduler.workers.get(addresses.get(run_id, ""))
         if ws is not None:
             self._sources[run_id] = LogSource(key, str(ws.name), ws.address, self._users.find_direct_users(ts))
             if len(self._sources) > MAX_SOURCES:

@@ -119,21 +119,16 @@ class TaskRecords:
         is_owner = not user or self.owns(user, key)
         explanation = self._queries.explain(key)
         ts = self._scheduler.tasks.get(key)
-        failures, finished = (
-            {failure.run: failure for failure in self._failures.for_task(key)},
-            dict(self._attempts.for_task(key)),
-        )
+        failures = {failure.run: failure for failure in self._failures.for_task(key)}  # by run ID, like `finished`
+        finished = dict(self._attempts.for_task(key))
         rows = [
             self._build_failure_row(failure, finished.get(failure.run) if is_owner else None)
             for failure in failures.values()
         ]
         for run_id, record in finished.items():
             if run_id not in failures:
-                reason = (
-                    record.reason
-                    if is_owner or record.outcome is not AttemptOutcome.ERRED
-                    else parse_error_type(record.reason)
-                )
+                redact = not is_owner and record.outcome is AttemptOutcome.ERRED
+                reason = parse_error_type(record.reason) if redact else record.reason
                 rows.append(
                     self._build_row(run_id, record.node, record.start_time, record.seconds, record.outcome, reason)
                 )
@@ -163,7 +158,7 @@ class TaskRecords:
     ) -> dict[str, Any]:
         usage = self._attempts.usage.get(run_id)
         if usage is not None and outcome not in (AttemptOutcome.SUCCEEDED, AttemptOutcome.ERRED):
-            # Prefer the worker's measurement to the scheduler's estimate.
+            # Prefer the worker's measurement to the scheduler's estimate, but keep the end time.
             start_time, seconds = start_time + (seconds or usage.seconds) - usage.seconds, usage.seconds
         return {
             "node": node,
@@ -209,16 +204,9 @@ class TaskRecords:
         placement = self._placements.get(key)
         if placement is None or any(row["outcome"] in (AttemptOutcome.CANCELLED, AttemptOutcome.ERRED) for row in rows):
             return []
-        return [
-            self._build_row(
-                run_id,
-                placement[0],
-                placement[3],
-                None,
-                AttemptOutcome.SUCCEEDED,
-                f"within {1000 * MIN_OBSERVED_RUNTIME:g} ms",
-            )
-        ]
+        node, _, _, assigned_at, _ = placement
+        reason = f"within {1000 * MIN_OBSERVED_RUNTIME:g} ms"
+        return [self._build_row(run_id, node, assigned_at, None, AttemptOutcome.SUCCEEDED, reason)]
 
 
 class TaskDetails:
@@ -275,8 +263,7 @@ class TaskDetails:
         for erred in self._scheduler.erred_tasks:
             ts = self._scheduler.tasks.get(erred.key)
             if ts is not None and ts.state == "erred" and self._jobs.get_stage_id(ts) == stage:
-                placement = self._placements.get(erred.key)
-                yield erred.key, "failed", placement[0] if placement is not None else "", None
+                yield erred.key, "failed", self._placements.get_node(erred.key), None
 
     def _iter_forgotten(self, stage: str) -> Iterator[StageRow]:
         """Yield tasks that Dask has forgotten. A cell releases its tasks as soon as they finish."""
@@ -285,10 +272,10 @@ class TaskDetails:
                 yield record.key, OUTCOME_LABELS[record.outcome], record.node, round(record.seconds, 3)
 
     def _iter_placed(self, stage: str) -> Iterator[StageRow]:
-        for key, placement in self._placements.newest(MAX_SCANNED_RECORDS):
+        for key, (node, *_) in self._placements.newest(MAX_SCANNED_RECORDS):
             ts = self._scheduler.tasks.get(key)
             if ts is not None and self._jobs.get_stage_id(ts) == stage:
-                yield key, STATE_LABELS.get(ts.state, "waiting"), placement[0], None
+                yield key, STATE_LABELS.get(ts.state, "waiting"), node, None
 
     async def describe_task(self, key: Key, user: str) -> dict[str, Any]:
         """Return the attempts, placement, output and traceback of a task, as far as `user` may read them."""
@@ -379,7 +366,7 @@ class RunningTasks:
             "node": str(ws.name),
             "user": ", ".join(sorted(self._users.find_direct_users(ts))),
             "seconds": round(seconds, 1),
-            "isolated": self._is_isolated(ts),
+            "isolated": self._has_own_process(ts),
             "migratable": ts.key in self._migration.migratable and ts.key not in self._migration.in_progress,
             "progress": self._get_progress(ws, ts),
         }
@@ -391,7 +378,7 @@ class RunningTasks:
             for ts in info.worker.executing:
                 if ts in info.worker.processing:
                     groups.setdefault(ts.group, []).append(ts)
-        # Checking one task per group is enough, because its tasks were submitted together.
+        # To save time, check one task per group. This miscounts if several users run tasks with the same group name.
         return {"running": sum(len(tasks) for tasks in groups.values() if self._users.find_task_user(tasks[0]) == user)}
 
     def stop(self, key: Key, user: str, signal: str) -> dict[str, Any]:
@@ -410,9 +397,9 @@ class RunningTasks:
     def set_throttled(self, key: Key, user: str, throttled: bool) -> dict[str, Any]:
         """Mark or unmark a task as throttled, so that it is not treated as a straggler. See `stop` for errors."""
         location, tasks = self._require_controllable(key, user), self._scheduler.tasks
-        for old, run_id in list(self._throttled.items()):
-            if old == key or old not in tasks or tasks[old].run_id != run_id:
-                del self._throttled[old]
+        for other, run_id in list(self._throttled.items()):  # also drops the entries of finished attempts
+            if other == key or other not in tasks or tasks[other].run_id != run_id:
+                del self._throttled[other]
         if throttled:
             self._throttled[key] = tasks[key].run_id
         return location
@@ -424,18 +411,18 @@ class RunningTasks:
         if ts is None or ts.processing_on is None:
             raise ComputeMeshError(f"{key} is not running. Run `mesh task` to see its state.")
         node = str(ts.processing_on.name)
-        if not self._is_isolated(ts):
+        if not self._has_own_process(ts):
             raise ComputeMeshError(
                 f"{key} runs in a thread on {node}, so it cannot be stopped, paused or throttled. "
                 'Submit it with executor="process".'
             )
         return {"key": str(key), "node": node}
 
-    def _is_isolated(self, ts: TaskState) -> bool:
+    def _has_own_process(self, ts: TaskState) -> bool:
         # A node's policy can move a task into a process even if the task did not request one.
         return uses_process_executor(ts) or ts.key in self._migration.migratable
 
     def _get_progress(self, ws: WorkerState, ts: TaskState) -> float | None:
         """Return the progress that the task reports, from 0 to 1."""
-        progress = get_progress(ws, ts)
-        return None if not progress or not progress[1] else round(min(1.0, progress[0] / progress[1]), 3)
+        done, total, *_ = get_progress(ws, ts) or (0, 0)
+        return round(min(1.0, done / total), 3) if total else None

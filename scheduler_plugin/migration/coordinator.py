@@ -61,7 +61,7 @@ ACK_TIMEOUT = 1.0
 RETRY_DELAY = 10.0
 """Seconds before a failed migration is retried. The delay doubles with each failure."""
 MAX_RETRY_DELAY = 600.0
-MAX_RESOLUTIONS = 1_000
+MAX_RESOLUTIONS = 1_000  # decisions remembered for agents that missed them
 RESTART_STATES = frozenset({"waiting", "no-worker", "queued", "processing"})
 
 
@@ -69,7 +69,7 @@ RESTART_STATES = frozenset({"waiting", "no-worker", "queued", "processing"})
 class MigratableTask:
     """The process of a running task that can migrate."""
 
-    name: str
+    name: str  # identifies the process in messages to agents
     address: str
     """Address of the worker."""
     run_id: int
@@ -156,11 +156,9 @@ class TargetSelector:
             return "has no free slot"
         if ts in ws.executing or ws.address in self._duplicates.by_key.get(ts.key, ()):
             return "already has an attempt of this task"
-        return (
-            ""
-            if ws in self._policy.get_candidates(ts)
-            else "does not meet the task's requirements or lacks free capacity"
-        )
+        if ws not in self._policy.get_candidates(ts):
+            return "does not meet the task's requirements or lacks free capacity"
+        return ""
 
     def resolve_target(self, ts: TaskState, process: MigratableTask, source: WorkerInfo, node: str) -> WorkerInfo:
         """Return the worker of the node that a user requested, or the best worker if `node` is empty.
@@ -287,10 +285,9 @@ class MigrationCoordinator:
         self.migratable.pop(key, None)
         migration = self.in_progress.get(key)
         # If the task restarts because its source was lost, the process in transit can still replace that attempt.
-        if migration is not None and not (
-            finish in RESTART_STATES and migration.phase is MigrationPhase.TRANSFER_ORPHANED
-        ):
-            if migration.resumed_at and finish not in RESTART_STATES:
+        restarts = finish in RESTART_STATES
+        if migration is not None and not (restarts and migration.phase is MigrationPhase.TRANSFER_ORPHANED):
+            if migration.resumed_at and not restarts:
                 self._report_success(migration)  # the task finished before post-copy did
             self._apply(migration, MigrationEvent.TASK_ENDED)
 
@@ -317,7 +314,7 @@ class MigrationCoordinator:
             self._fail(migration, f"{migration.target} could not resume the task")
 
     def handle_status(self, status: MigrationStatusRelay) -> None:
-        """Handle the status of a migration or snapshot, sent by an agent or by the driver on its behalf."""
+        """Handle a status from an agent, or from the driver on its behalf. See `MigrationStatus` for the phases."""
         if self.snapshots.handle_status(status):
             return
         migration = next(
@@ -326,11 +323,8 @@ class MigrationCoordinator:
         if migration is None or status.node not in (migration.source, migration.target):
             if status.phase not in ("started", "failed"):
                 # The migration is over, but the agent missed the decision.
-                self._resolve(
-                    status.transfer_id,
-                    status.node,
-                    resume=self._resolutions.get((status.transfer_id, status.node), False),
-                )
+                resume = self._resolutions.get((status.transfer_id, status.node), False)
+                self._resolve(status.transfer_id, status.node, resume=resume)
         elif status.phase == "started":
             migration.acknowledged = True
         elif status.phase == "failed":
@@ -413,6 +407,7 @@ class MigrationCoordinator:
                 self._report_failure(migration)
 
     def _resolve(self, transfer_id: str, node: str, *, resume: bool) -> None:
+        """Tell a node to resume or kill its frozen copy of the process."""
         self._resolutions[transfer_id, node] = resume
         if len(self._resolutions) > MAX_RESOLUTIONS:
             self._resolutions.popitem(last=False)
@@ -433,8 +428,8 @@ class MigrationCoordinator:
             "to": migration.target,
             "seconds": downtime,
             "reason": migration.reason,
+            "post_copy": migration.post_copy,
         }
-        data["post_copy"] = migration.post_copy
         self._report("migration-completed", text, migration.target, data)
 
     def _report_failure(self, migration: ActiveMigration) -> None:
@@ -485,16 +480,15 @@ class MigrationCoordinator:
                 self._fail(migration, "the post-copy memory transfer timed out")
         for key, process in list(self.migratable.items()):
             info = workers.get(process.address)
-            reason = (
-                ""
-                if info is None
-                else get_eviction_reason(info.node, info.name in self._registry.forced_reasons, self._registry.limits)
-            )
+            reason = "" if info is None else self._get_eviction_reason(info)
             if reason and (target := self._targets.find_target(key, urgent=True)) is not None:
                 self._start(key, target, reason)
         if self._rebalance_enabled:
             for key, target, reason in self._rebalancer.propose(now):
                 self._start(key, target, reason)
+
+    def _get_eviction_reason(self, info: WorkerInfo) -> str:
+        return get_eviction_reason(info.node, info.name in self._registry.forced_reasons, self._registry.limits)
 
     def _ack_timed_out(self, migration: ActiveMigration, now: float) -> bool:
         if (
@@ -510,14 +504,10 @@ class MigrationCoordinator:
         """Restart a task elsewhere from its new checkpoint, if it must leave its node and cannot migrate."""
         ts, process = self._scheduler.tasks.get(key), self.migratable.get(key)
         info = self._registry.workers.get(ts.processing_on.address) if ts is not None and ts.processing_on else None
-        if (
-            ts is None
-            or info is None
-            or not uses_process_executor(ts)
-            or (process is not None and not process.failures)
-        ):
+        can_migrate = process is not None and not process.failures
+        if ts is None or info is None or not uses_process_executor(ts) or can_migrate:
             return
-        reason = get_eviction_reason(info.node, info.name in self._registry.forced_reasons, self._registry.limits)
+        reason = self._get_eviction_reason(info)
         if reason and self._can_duplicate(ts) and self._duplicates.replace(ts, reason):
             self._checkpoints.record_interruption(key)
             self.task_moved(key)
@@ -528,9 +518,8 @@ class MigrationCoordinator:
         ts, process, now = self._scheduler.tasks[key], self.migratable[key], self._clock()
         source = self._registry.workers[process.address]
         transfer_id = secrets.token_hex(8)
-        names = source.name, target.name
         migration = self.in_progress[key] = ActiveMigration(
-            transfer_id, ts, process, *names, target.address, reason, now, now + TRANSFER_TIMEOUT
+            transfer_id, ts, process, source.name, target.name, target.address, reason, now, now + TRANSFER_TIMEOUT
         )
         self._duplicates.reserve_slot(ts, target.address)
         post_copy = can_post_copy(source.node, self._registry.limits)
@@ -542,16 +531,9 @@ class MigrationCoordinator:
         return migration
 
     async def migrate(self, key: Key, node: str = "", user: str = "") -> dict[str, Any]:
-        """Migrate a running task, and wait for the outcome.
+        """Migrate a running task to `node`, by default to the best node, and wait for the outcome.
 
-        Parameters
-        ----------
-        key
-            The task.
-        node
-            Name of the target. If empty, the best node is chosen.
-        user
-            The requesting user. Empty for an administrator.
+        `user` is the requesting user, or empty for an administrator.
 
         Raises
         ------

@@ -6,7 +6,6 @@ Only migratable tasks are considered. Rebalancing never kills a task.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping
-from itertools import islice
 
 from dask.typing import Key
 from distributed.scheduler import Scheduler
@@ -57,7 +56,7 @@ def find_blocking_tasks(
     for key in smallest_first:
         if fits([key]):
             return [key]
-    to_migrate = list(smallest_first)
+    to_migrate = list(smallest_first)  # start with all tasks, and let each stay if the requirement still fits
     for key in smallest_first:
         if fits([other for other in to_migrate if other != key]):
             to_migrate.remove(key)
@@ -129,7 +128,7 @@ class Rebalancer:
                 )
                 if to_migrate:
                     size = sum(info.reservations[key].requirement.ram for key in to_migrate)
-                    plans.append((len(to_migrate), size, len(plans), info, to_migrate))
+                    plans.append((len(to_migrate), size, len(plans), info, to_migrate))  # the index breaks ties
         for _, _, _, info, to_migrate in sorted(plans):
             if all(self._find_target(key) is not None for key in to_migrate):
                 for key in to_migrate:
@@ -142,14 +141,14 @@ class Rebalancer:
         best = next((workers[ws.address].slowness for ws in self._registry.fastest if ws in idle), None)
         if best is None:
             return
-        gains: list[tuple[float, int, Key]] = []
+        gains: dict[Key, float] = {}
         for key, address in migratable.items():
             info, ts = workers.get(address), self._scheduler.tasks.get(key)
             if ts is not None and info is not None and info.slowness >= MIN_SPEEDUP * best:
                 gain = estimate_gain(info.worker.executing.get(ts, 0.0), info.slowness, best)
                 if gain >= MIN_GAIN:
-                    gains.append((-gain, len(gains), key))
-        for _, _, key in islice(sorted(gains), MAX_CANDIDATES):
+                    gains[key] = gain
+        for key in sorted(gains, key=lambda key: -gains[key])[:MAX_CANDIDATES]:
             info, target = workers[migratable[key]], self._find_target(key)
             if target is not None and info.slowness >= MIN_SPEEDUP * target.slowness:
                 speedup = info.slowness / target.slowness

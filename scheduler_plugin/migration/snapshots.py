@@ -105,14 +105,14 @@ class TaskSnapshots:
     node: str
     """The node that most recently ran the task."""
     started_at: float
-    due: float
+    due: float  # time of the next snapshot
     snapshots: list[SnapshotRecord] = field(default_factory=list)
     """Newest first."""
     pending: str = ""
-    """Name of the snapshot that is being taken or replicated."""
+    """Name of the snapshot that is being taken or replicated. It is also the transfer ID."""
     pending_since: float = 0.0
     replica_node: str = ""
-    avoid_until: dict[str, float] = field(default_factory=dict)
+    avoid_until: dict[str, float] = field(default_factory=dict)  # nodes that failed to store a replica
     retained: dict[str, tuple[str, ...]] = field(default_factory=dict)
     """The snapshots that each node was last instructed to retain."""
     error: str = ""
@@ -136,7 +136,7 @@ class PendingRestore:
 
 def _get_retained_names(task: TaskSnapshots) -> tuple[str, ...]:
     """Return the names of the snapshots to retain, including the pending one."""
-    names = select_retained(task.snapshots, task.node, "")
+    names = select_retained(task.snapshots, task.node, in_transfer="")
     return names if task.pending in ("", *names) else (*names, task.pending)
 
 
@@ -206,7 +206,7 @@ class SnapshotCoordinator:
         for restore in self._restores.values():
             if restore.task is task:
                 self._fail(restore, "the snapshot is no longer needed")
-                restore.deadline = 0.0
+                restore.deadline = 0.0  # makes `reconcile` kill a process that has already arrived
         for node in task.retained:
             self._send(PruneSnapshotsRequest(node=node, name=task.name, keep=()))
 
@@ -275,23 +275,23 @@ class SnapshotCoordinator:
         return min(candidates, key=cost).name if candidates else ""
 
     def handle_status(self, status: MigrationStatusRelay) -> bool:
-        """Handle an agent's status message. Return False if it does not concern a snapshot."""
+        """Handle a `MigrationStatus` from an agent. Return False if it does not concern a snapshot."""
         if (restore := self._restores.get(status.transfer_id)) is not None:
             if status.phase in ("arrived", "failed") and not restore.finished.done():
                 restore.finished.set_result(status)
             return True
-        task = next((task for task in self.by_key.values() if task.pending == status.transfer_id != ""), None)
-        if task is None and status.phase in ("saved", "replicated", "inventory"):
-            # The task has finished, or the snapshot timed out.
+        task = next(
+            (task for task in self.by_key.values() if task.pending and task.pending == status.transfer_id), None
+        )
+        if task is None:
+            if status.phase not in ("saved", "replicated", "inventory"):
+                return False
+            # The task has finished, the snapshot timed out, or the node asks which snapshots are still needed.
             name = str(status.data.get("name"))
             tracked = next((task for task in self.by_key.values() if task.name == name), None)
-            self._send(
-                PruneSnapshotsRequest(
-                    node=status.node, name=name, keep=_get_retained_names(tracked) if tracked is not None else ()
-                )
-            )
-        if task is None:
-            return status.phase in ("saved", "replicated", "inventory")
+            keep = _get_retained_names(tracked) if tracked is not None else ()
+            self._send(PruneSnapshotsRequest(node=status.node, name=name, keep=keep))
+            return True
         snapshot = next((record for record in task.snapshots if record.name == status.transfer_id), None)
         if status.phase in ("saved", "replicated"):
             self._on_stored(task, snapshot or self._add_snapshot(task), status)
@@ -382,10 +382,8 @@ class SnapshotCoordinator:
         return sorted(online, key=lambda node: (node != info.name, not available[node], node))
 
     async def _transfer(self, task: TaskSnapshots, holder: str, info: WorkerInfo) -> MigrationStatusRelay:
-        transfer_id, names = (
-            secrets.token_hex(8),
-            tuple(record.name for record in task.snapshots if holder in record.holders),
-        )
+        transfer_id = secrets.token_hex(8)
+        names = tuple(record.name for record in task.snapshots if holder in record.holders)
         finished: asyncio.Future[MigrationStatusRelay] = asyncio.get_running_loop().create_future()
         self._restores[transfer_id] = PendingRestore(task, holder, info, finished, self._clock() + TRANSFER_TIMEOUT)
         self._send(
@@ -416,9 +414,8 @@ class SnapshotCoordinator:
     def _on_restored(self, restore: PendingRestore, snapshot: SnapshotRecord) -> None:
         task, node, now = restore.task, restore.target.name, self._clock()
         saved_at = time.time() - (now - snapshot.saved_at)
-        time_lost = self._record_resume(
-            task.key, restore.target.address, saved_at, max(0.0, task.interrupted_at - snapshot.saved_at), True
-        )
+        unsaved = max(0.0, task.interrupted_at - snapshot.saved_at)
+        time_lost = self._record_resume(task.key, restore.target.address, saved_at, unsaved, True)  # snapshot=True
         # Newer snapshots belong to the abandoned attempt.
         task.snapshots = [record for record in task.snapshots if record.saved_at <= snapshot.saved_at]
         task.started_at, task.due = now - snapshot.runtime, now + (task.interval or INITIAL_DELAY)

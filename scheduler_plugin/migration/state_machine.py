@@ -2,7 +2,7 @@
 
 During a migration, the source and the target each have a frozen copy of the process. At most one copy resumes. The
 source's copy is the fallback until the target's worker reports that its copy runs. Dask accepts only the result of the
-primary attempt.
+*primary* attempt, which is the one that it tracks (see `recovery.attempts`).
 
 With post-copy, the target's copy runs while it still reads memory from the frozen source. It counts as resumed only
 when it has all pages. If it fails before that, the source's copy resumes.
@@ -119,4 +119,4 @@ def can_post_copy(node: Node | None, limits: EligibilityLimits) -> bool:
     """Return whether `node` is likely to stay available long enough to serve memory pages after a task leaves."""
     if node is None or node.health is not Health.ALIVE:
         return False
-    return not get_eviction_reason(replace(node, draining=False), False, limits)
+    return not get_eviction_reason(replace(node, draining=False), drained=False, limits=limits)

@@ -80,17 +80,14 @@ class ConstraintIndex:
 
     def add(self, key: Key, options: TaskOptions, needs_slot: bool, user: str = "") -> ConstraintClass:
         """Assign a task to its class. If the class is unchanged, the task keeps its queue position."""
+        class_key = options, needs_slot, user
         current = self.by_key.get(key)
-        if isinstance(current, ConstraintClass) and (current.options, current.needs_slot, current.user) == (
-            options,
-            needs_slot,
-            user,
-        ):
+        if isinstance(current, ConstraintClass) and (current.options, current.needs_slot, current.user) == class_key:
             return current
         self.remove(key)
-        constraint = self._classes.get((options, needs_slot, user))
+        constraint = self._classes.get(class_key)
         if constraint is None:
-            constraint = self._classes[options, needs_slot, user] = ConstraintClass(options, needs_slot, user)
+            constraint = self._classes[class_key] = ConstraintClass(options, needs_slot, user)
         constraint.task_count += 1
         self.by_key[key] = constraint
         return constraint
@@ -151,9 +148,9 @@ class ConstraintIndex:
 
     def _refresh(self, constraint: ConstraintClass) -> None:
         workers = self._registry.workers.values()
-        needs_process = constraint.options.executor == "process" and any(
-            "process" in info.executors for info in workers
-        )
+        # If no worker has the process executor, as on a plain Dask cluster, the tasks run in threads.
+        has_process_executor = ("process" in info.executors for info in workers)
+        needs_process = constraint.options.executor == "process" and any(has_process_executor)
         eligible = [
             info
             for info in workers
@@ -235,12 +232,12 @@ class ConstraintIndex:
         The caller tries to start each task. If the task still waits afterward, the rest of its class is skipped.
         """
         ready: list[tuple[tuple[float, ...], int, ConstraintClass]] = []
-        for constraint in (
-            set(self.waiting.values()) if len(self.waiting) < MAX_CLASSES_PER_PASS else list(self._classes.values())
-        ):
+        few_waiting = len(self.waiting) < MAX_CLASSES_PER_PASS  # otherwise, scanning all classes is cheaper
+        for constraint in set(self.waiting.values()) if few_waiting else list(self._classes.values()):
             head = self._peek(constraint, is_startable)
             if head is not None and self.get_free_workers(constraint):
-                ready.append((head[0], head[1], constraint))
+                priority, arrival, _ = head
+                ready.append((priority, arrival, constraint))
         ready = heapq.nsmallest(MAX_CLASSES_PER_PASS, ready, key=lambda entry: entry[:2])
         heapq.heapify(ready)
         while ready:
@@ -248,14 +245,12 @@ class ConstraintIndex:
             head = self._peek(constraint, is_startable)
             if head is None:
                 continue
-            key = head[2]
+            _, _, key = head
             yield key
-            if (
-                key not in self.waiting
-                and (next_head := self._peek(constraint, is_startable))
-                and self.get_free_workers(constraint)
-            ):
-                heapq.heappush(ready, (next_head[0], next_head[1], constraint))
+            started = key not in self.waiting
+            if started and (head := self._peek(constraint, is_startable)) and self.get_free_workers(constraint):
+                priority, arrival, _ = head
+                heapq.heappush(ready, (priority, arrival, constraint))
 
     def _peek(
         self, constraint: ConstraintClass, is_startable: Callable[[Key], bool]

@@ -78,12 +78,10 @@ class PlacementPolicy:
         allowed: set[WorkerState] | None = self._original.valid_workers(ts)
         constraint = self._constraints.by_key.get(ts.key) if self._constraints.by_key else None
         if constraint is None:
-            return (
-                self._exclude_restricted(self._scheduler.running if allowed is None else allowed)
-                if self._registry.restricted
-                else allowed
-            )
-        if not isinstance(constraint, ConstraintClass):
+            if not self._registry.restricted:  # no node has a task allowlist
+                return allowed
+            return self._exclude_restricted(self._scheduler.running if allowed is None else allowed)
+        if not isinstance(constraint, ConstraintClass):  # a `BlockedTask`
             return set()
         free = self._constraints.get_free_workers(constraint)
         available = free & self._scheduler.running if len(free) else set()
@@ -312,9 +310,9 @@ class PlacementPolicy:
     def _is_long_task(ts: TaskState) -> bool:
         """Return whether `ts` is known to run long enough for node speed to matter."""
         prefix = ts.prefix
-        return prefix.duration_average >= SHORT_TASK_DURATION or (
-            prefix.duration_average < 0 and prefix.max_exec_time > 0
-        )
+        # The average is negative until a task finishes. `max_exec_time` comes from the heartbeats of running tasks.
+        average = prefix.duration_average
+        return average >= SHORT_TASK_DURATION or (average < 0 and prefix.max_exec_time > 0)
 
     def _choose_earliest_finish(
         self, ts: TaskState, duration: float, candidates: Collection[WorkerState]
@@ -340,7 +338,7 @@ class PlacementPolicy:
             return True
         info = self._workers.get(ws.address)
         slowness = info.slowness if info is not None else 1.0
-        waiting = self.estimate_queued_work() + duration * unqueued
+        waiting = self.estimate_queued_work() + (duration if unqueued else 0.0)  # includes this task exactly once
         makespan = estimate_makespan_without(
             scheduler.total_occupancy + waiting, ws.occupancy, self._get_total_speed(), ws.nthreads / slowness
         )
@@ -360,7 +358,7 @@ class PlacementPolicy:
         """Return the combined speed of the running workers, where a thread of mean speed counts as 1."""
         scheduler = self._scheduler
         if len(self._workers) > self._max_candidates:
-            return float(scheduler.total_nthreads)
+            return float(scheduler.total_nthreads)  # a constant-time approximation for large clusters
         running = (info for info in self._workers.values() if info.worker in scheduler.running)
         return sum((info.worker.nthreads / info.slowness for info in running), 0.0)
 

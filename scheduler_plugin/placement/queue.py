@@ -1,4 +1,4 @@
-"""Admission and queuing of constrained tasks.
+"""Admission and queuing of constrained tasks: those with requirements, replicas, a process or an allowlisted user.
 
 Task options are parsed when a graph is submitted. Tasks with invalid options fail immediately. The others wait in the
 ``no-worker`` state until resources are free, and are reported if no known node meets their requirements.
@@ -48,13 +48,8 @@ class ConstrainedQueue:
         users: ClientUsers,
         report: EventReporter,
     ) -> None:
-        self._scheduler, self._registry, self._constraints, self._users = (
-            adapter.scheduler,
-            registry,
-            constraints,
-            users,
-        )
-        self._report = report
+        self._scheduler, self._registry, self._constraints = adapter.scheduler, registry, constraints
+        self._users, self._report = users, report
         self._reader = TaskOptionsReader()
         self._defaults = config.get_task_options("placement.task-defaults").to_spec()
         self._original = adapter.original
@@ -67,7 +62,7 @@ class ConstrainedQueue:
     def add_tasks(self, keys: Iterable[Key], user: str = "") -> None:
         """Parse the options of the unplaced tasks among `keys`. `user` is the submitter, or empty if unknown."""
         tasks = self._scheduler.tasks
-        user = user if user in self._registry.allowlisted_users else ""
+        user = user if user in self._registry.allowlisted_users else ""  # other users do not affect placement
         read_options = self._reader.read
         for key in keys:
             ts = tasks[key]
@@ -113,7 +108,8 @@ class ConstrainedQueue:
             executor_options |= {"migrate": True} if options.needs_migratable_process else {}
             task_state.annotate(ts, {"mesh": {**annotations.get("mesh", {}), **executor_options}})
         if options.requirement or options.executor == "process" or user or options.copies > 1:
-            self._report_if_unschedulable(self._constraints.add(ts.key, options, not ts.dependencies, user))
+            constraint = self._constraints.add(ts.key, options, needs_slot=not ts.dependencies, user=user)
+            self._report_if_unschedulable(constraint)
             if ts.state == "no-worker":
                 # If a later graph changed the task's options, the task lost its queue entry.
                 self._constraints.enqueue(ts.key, get_priority(ts))
@@ -210,7 +206,7 @@ class ConstrainedQueue:
             return {}
         runnable = [ts for ts in scheduler.unrunnable if ts.key not in self._constraints.by_key]
         runnable = [ts for ts in runnable if (valid := scheduler.valid_workers(ts)) is None or ws in valid]
-        runnable.sort(key=get_priority, reverse=True)
+        runnable.sort(key=get_priority, reverse=True)  # Dask processes the last recommendation first
         return {ts.key: "processing" for ts in runnable}
 
 

@@ -7,13 +7,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 from computemesh.models.node import NodeInfo
 from computemesh.models.requirements import Requirement
 from computemesh.utils.formatting import format_size
 
-_EPSILON = 1e-9
+_EPSILON = 1e-9  # tolerance for rounding errors in sums of fractional cores and GPUs
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,21 +76,16 @@ def _subtract(free: FreeResources, reservation: Reservation) -> FreeResources:
     for index, share in reservation.gpus:
         if index < len(gpus):
             gpus[index] = FreeGpu(gpus[index].share - share, gpus[index].vram - reservation.requirement.vram)
-    return replace(
-        free,
-        cpu=free.cpu - reservation.requirement.cpu,
-        ram=free.ram - reservation.requirement.ram,
-        gpus=tuple(gpus),
-    )
+    return FreeResources(free.cpu - reservation.requirement.cpu, free.ram - reservation.requirement.ram, tuple(gpus))
 
 
 def _allocate_gpus(requirement: Requirement, gpus: tuple[FreeGpu, ...]) -> tuple[tuple[int, float], ...] | None:
     """Allocate whole GPUs, then the fraction. Best fit keeps large GPUs free for large tasks."""
     whole = math.floor(requirement.gpu + _EPSILON)
     fraction = requirement.gpu - whole if requirement.gpu - whole > _EPSILON else 0.0
-    shares = [1.0] * whole + [fraction] * bool(fraction)
+    shares = [1.0] * whole + ([fraction] if fraction else [])
     if not shares and requirement.vram:
-        shares = [0.0]
+        shares = [0.0]  # reserve only memory on one GPU
     allocation: list[tuple[int, float]] = []
     for share in shares:
         candidates = [
@@ -102,5 +97,6 @@ def _allocate_gpus(requirement: Requirement, gpus: tuple[FreeGpu, ...]) -> tuple
         ]
         if not candidates:
             return None
-        allocation.append((min(candidates)[2], share))
+        _, _, best_index = min(candidates)
+        allocation.append((best_index, share))
     return tuple(allocation)

@@ -52,7 +52,7 @@ class SlotTracker:
         if not idle:
             occ = ws.occupancy if occ < 0 else occ
             mean = scheduler.total_occupancy / scheduler.total_nthreads
-            idle = occ < threads * mean / 2
+            idle = occ < threads * mean / 2  # Dask's threshold: less than half of the mean occupancy
             if not idle and assigned > threads:
                 # Dask's thresholds: the backlog per thread exceeds both 0.4 s and 1.9 times the mean occupancy.
                 saturated = 0.4 < occ * (assigned - threads) / (assigned * threads) > 1.9 * mean

@@ -85,7 +85,7 @@ def estimate_makespan_without(total_work: float, own_work: float, total_speed: f
     at mean speed. Speeds are relative to that mean.
     """
     other_speed = total_speed - own_speed
-    return (total_work - own_work) / other_speed if other_speed > 1e-9 else math.inf
+    return (total_work - own_work) / other_speed if other_speed > 1e-9 else math.inf  # tolerates rounding errors
 
 
 def should_start(finish_here: float, makespan: float, finish_elsewhere: float) -> bool:

@@ -15,7 +15,7 @@ from computemesh.scheduler_plugin.workers.registry import WorkerRegistry
 
 
 class StealingPolicy:
-    """Overrides of Dask's work stealing."""
+    """Overrides of Dask's work stealing. `on_freed` reports released resources, and `on_placed` a stolen task."""
 
     def __init__(
         self,
@@ -74,8 +74,9 @@ class StealingPolicy:
         victim = ts.processing_on
         if self._registry.heterogeneous and victim is not None and not ts.actor:
             victim_backlog = self.combined_occupancy(victim, occupancies=occupancies) / victim.nthreads
-            if self._estimate_cost(ts, thief, occupancies)[0] >= victim_backlog:
-                return None
+            thief_cost, _ = self._estimate_cost(ts, thief, occupancies)
+            if thief_cost >= victim_backlog:
+                return None  # the task would not finish sooner
         return thief
 
     def on_steal_request(self, ts: TaskState, thief: WorkerState) -> None:

@@ -28,7 +28,7 @@ from computemesh.scheduler_plugin.workers.registry import WorkerInfo, WorkerRegi
 
 RunIds = dict[str, int]
 """Run IDs by worker address."""
-HIGHEST_PRIORITY = (-(10**9), 0, 0)
+HIGHEST_PRIORITY = (-(10**9), 0, 0)  # Dask's (-user priority, generation, graph order), where lower runs first
 
 
 class DuplicateAttempts:
@@ -60,11 +60,8 @@ class DuplicateAttempts:
 
     def get_run_ids(self, ts: TaskState) -> RunIds:
         """Return all running attempts of `ts`, starting with the primary."""
-        return (
-            {ts.processing_on.address: get_run_id(ts), **self.by_key.get(ts.key, {})}
-            if ts.processing_on is not None
-            else {}
-        )
+        ws = ts.processing_on
+        return {} if ws is None else {ws.address: get_run_id(ts), **self.by_key.get(ts.key, {})}
 
     def get_readers(self, ts: TaskState) -> set[WorkerState]:
         """Return the workers that run a duplicate of a task that depends on `ts`."""
@@ -144,6 +141,7 @@ class DuplicateAttempts:
         self.promote(ts, address)
 
     def _choose_worker(self, ts: TaskState, idle_only: bool) -> WorkerState | None:
+        """Prefer another host, then another site, so that one failure does not affect all attempts."""
         workers = self._registry.workers
         addresses = {get_worker(ts).address, *self.by_key.get(ts.key, ())}
         used_nodes = [info.node.info for address in addresses if (info := workers.get(address)) and info.node]
@@ -163,9 +161,10 @@ class DuplicateAttempts:
         def cost(ws: WorkerState) -> tuple[float, ...]:
             info = workers.get(ws.address)
             node_info = info.node.info if info is not None and info.node is not None else None
-            colocated = node_info is not None and (node_info.hostname in hosts, node_info.site in sites)
+            same_host = node_info is not None and node_info.hostname in hosts
+            same_site = node_info is not None and node_info.site in sites
             busy = len(ws.processing) + (info.duplicate_slots if info is not None else 0) >= ws.nthreads
-            return (*(colocated or (False, False)), busy, *self._policy.worker_objective(ts, ws))
+            return (same_host, same_site, busy, *self._policy.worker_objective(ts, ws))
 
         return min(self._policy.sample_workers(candidates), key=cost, default=None)
 
@@ -235,7 +234,7 @@ class DuplicateAttempts:
         previous_address = get_worker(ts).address
         if not self.add(ts, idle_only=True):
             return False
-        self.promote(ts, next(reversed(self.by_key[ts.key])))
+        self.promote(ts, next(reversed(self.by_key[ts.key])))  # the duplicate that was just added
         self.cancel_duplicate(ts, previous_address, AttemptOutcome.LOST, reason)
         return True
 

@@ -71,7 +71,7 @@ class TrackedCheckpoints:
     """Workers that failed to store a replica."""
     retained_by_worker: dict[str, tuple[str, ...]] = field(default_factory=dict)
     """The checkpoint names that each worker was last told to retain, by address."""
-    shared: bool = False
+    shared: bool = False  # whether the checkpoints are in a store that all workers can access
     sequence: int = 0
     """Number of the last retention message. Workers use it to ignore outdated messages."""
     interrupted_at: float = 0.0
@@ -143,7 +143,7 @@ class CheckpointTracker:
         if ts.processing_on is ws:
             tracked.runner = worker
             tracked.failed_targets.clear()
-        # List the caller first, so that it prefers a local replica.
+        # List the caller first, so that it prefers a local replica. An empty address stands for the shared store.
         locations = [
             [record.name, sorted(record.holders, key=lambda holder: holder != worker)] for record in tracked.records
         ]
@@ -206,7 +206,7 @@ class CheckpointTracker:
         if status == "failed":
             tracked.failed_targets.add(worker)
             return
-        for record in tracked.records:
+        for record in tracked.records:  # "missing": the source could not provide the checkpoint
             if record.name == name:
                 record.holders.discard(source)
         tracked.records = [record for record in tracked.records if record.holders]
@@ -214,12 +214,8 @@ class CheckpointTracker:
     def _report_resume(self, tracked: TrackedCheckpoints, worker: str, name: str) -> None:
         saved_at = next((record.saved_at for record in tracked.records if record.name == name), tracked.interrupted_at)
         saved_unix_time = time.time() - (time.monotonic() - saved_at)
-        time_lost = self._record_resume(
-            tracked.key,
-            worker,
-            saved_unix_time,
-            max(0.0, tracked.interrupted_at - saved_at) if tracked.interrupted_at else 0.0,
-        )
+        unsaved = max(0.0, tracked.interrupted_at - saved_at) if tracked.interrupted_at else 0.0
+        time_lost = self._record_resume(tracked.key, worker, saved_unix_time, unsaved)
         node = str(self._scheduler.workers[worker].name)
         text = f"{tracked.key} resumed from its last checkpoint on {node}; {time_lost:.1f} s of work lost"
         self._report("checkpoint-restored", text, node, {"key": str(tracked.key), "lost_seconds": round(time_lost, 3)})
@@ -265,23 +261,19 @@ class CheckpointTracker:
             for ws in {*self._sample_workers(self._scheduler.running), *(previous_holders & self._scheduler.running)}
             if ws is not runner
             and ws.address not in holders
-            and EXTENSION in ws.metrics
+            and EXTENSION in ws.metrics  # the worker supports checkpoints
             and ws.address not in tracked.failed_targets
             and (ws.address not in workers or not workers[ws.address].unschedulable_reasons)
         }
         if not candidates:
             return ""
         host = runner.host if runner is not None else ""
-        best = min(
-            candidates,
-            key=lambda ws: (
-                ws.host == host,
-                ws.address not in tracked.retained_by_worker,
-                _get_stored_bytes(ws),
-                ws.address,
-            ),
-        )
-        return best.address
+
+        def cost(ws: WorkerState) -> tuple[bool, bool, int, str]:
+            stored_bytes = int(ws.metrics[EXTENSION].get("bytes", 0))
+            return ws.host == host, ws.address not in tracked.retained_by_worker, stored_bytes, ws.address
+
+        return min(candidates, key=cost).address
 
     def _send(self, tracked: TrackedCheckpoints, worker: str, retained: Sequence[str], **fields: object) -> None:
         if worker in self._scheduler.workers:
@@ -327,10 +319,6 @@ class CheckpointTracker:
                 tracked.records = [record for record in tracked.records if record.holders]
             # Replicate even if the task is no longer running. The last holder may leave before it restarts.
             self._reconcile(tracked, select_retained(tracked.records, tracked.runner, tracked.transfer.name))
-
-
-def _get_stored_bytes(ws: WorkerState) -> int:
-    return int(ws.metrics.get(EXTENSION, {}).get("bytes", 0))
 
 
 def get_progress(ws: WorkerState, ts: TaskState) -> Sequence[Any]:

@@ -89,7 +89,7 @@ class FailureAttribution:
         for ts in tasks:
             self._deaths_by_key.setdefault(ts.key, []).append(death)
             if ts.suspicious >= limit:
-                # Keep Dask from failing the task immediately.
+                # Dask is about to add this death to the count. Keep it from failing the task immediately.
                 task_state.set_suspicious(ts, limit - 1)
                 self.blocked[ts.key] = False
                 self._queue.block(ts.key)
@@ -136,7 +136,7 @@ class FailureAttribution:
                 continue  # The key was reused by another task.
             deaths.remove(death)
             if self.blocked.get(ts.key) is False:
-                self.blocked[ts.key] = True
+                self.blocked[ts.key] = True  # `record_death` has already subtracted this death
             elif ts.suspicious:
                 task_state.set_suspicious(ts, ts.suspicious - 1)
             task_state.decrement_prefix_suspicious(ts)
@@ -159,12 +159,12 @@ class FailureAttribution:
             self._queue.unblock(ts)
 
     def _abandon(self, ts: TaskState, deaths: list[WorkerDeath]) -> None:
-        limit = self._scheduler.allowed_failures + 1
-        task_state.set_suspicious(ts, limit)
-        error = KilledWorker(ts.key, deaths[-1].worker.clean(), limit - 1)
+        count = self._scheduler.allowed_failures + 1
+        task_state.set_suspicious(ts, count)
+        error = KilledWorker(ts.key, deaths[-1].worker.clean(), self._scheduler.allowed_failures)
         text = describe_deaths(deaths)
         # A note on Dask's exception also reaches clients that do not have computemesh installed.
         error.add_note(f"Exit reasons: {text}.")
-        logger.error("Abandoning task %s after %d workers died while processing it: %s", ts.key, limit, text)
+        logger.error("Abandoning task %s after %d workers died while processing it: %s", ts.key, count, text)
         self._report("task-abandoned", f"{ts.key} was abandoned: {text}", deaths[-1].node, {"key": str(ts.key)})
         self._queue.fail(ts, error)

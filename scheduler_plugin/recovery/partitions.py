@@ -47,7 +47,5 @@ class PartitionHandler:
         missing = [
             ts for _, key in fetches if (ts := tasks.get(key)) is not None and ts.who_has and ws not in ts.who_has
         ]
-        waiting = {dependent for ts in missing for dependent in ts.dependents if dependent.processing_on is ws} - set(
-            ws.executing
-        )
-        self._drainer.move(info, sorted(waiting, key=get_priority))
+        assigned = {dependent for ts in missing for dependent in ts.dependents if dependent.processing_on is ws}
+        self._drainer.move(info, sorted(assigned - set(ws.executing), key=get_priority))

@@ -47,8 +47,7 @@ class ReplicaResult:
 
     worker: str
     """Address of the worker that holds the result."""
-    size: int
-    """Bytes."""
+    size: int  # bytes
     group: str = ""
     """ID shared by results that agree. Empty until the result has been compared."""
 
@@ -101,7 +100,7 @@ class ResultComparator:
             if source.size > self._max_size:
                 continue
             try:
-                async with asyncio.timeout(COMPARE_TIMEOUT + 5):
+                async with asyncio.timeout(COMPARE_TIMEOUT + 5):  # let the worker time out first
                     rpc = self._scheduler.rpc(target.worker)
                     response = await rpc.mesh_agree(
                         key=key, other=source.worker, function=function, seconds=COMPARE_TIMEOUT
@@ -148,6 +147,9 @@ class _Vote:
     own_digest: str = ""
     inconclusive: bool = False
     """Whether the result could not be compared."""
+
+    def to_result(self, worker: str) -> ReplicaResult:
+        return ReplicaResult(worker, int(self.message.get("nbytes", 0)), self.group)
 
 
 class QuorumValidator:
@@ -226,23 +228,17 @@ class QuorumValidator:
 
     async def _assign_group(self, key: Key, worker: str, vote: _Vote, agree: Comparator | SerializedComparator) -> None:
         """Assign `vote` to the group of a matching result. Compare digests first, then call `agree`."""
-        all_votes = self._votes.get(key, {})
         votes = {
-            other: candidate
-            for other, candidate in all_votes.items()
-            if candidate.group and not candidate.own_digest.startswith(NO_DIGEST_PREFIX)
+            address: other
+            for address, other in self._votes.get(key, {}).items()
+            if other.group and not other.own_digest.startswith(NO_DIGEST_PREFIX)
         }
-        match = next((candidate.group for candidate in votes.values() if candidate.own_digest == vote.own_digest), "")
+        match = next((other.group for other in votes.values() if other.own_digest == vote.own_digest), "")
         if not match:
-            workers = self._scheduler.workers
             others = [
-                ReplicaResult(candidate, *_get_size_and_group(votes[candidate]))
-                for candidate in votes
-                if candidate in workers
+                other.to_result(address) for address, other in votes.items() if address in self._scheduler.workers
             ]
-            group = await self._comparator.find_group(
-                key, ReplicaResult(worker, *_get_size_and_group(vote)), others, agree
-            )
+            group = await self._comparator.find_group(key, vote.to_result(worker), others, agree)
             vote.inconclusive = group is None
             match = group or vote.own_digest
         vote.group = match
@@ -252,11 +248,8 @@ class QuorumValidator:
         if ts is None or ts.state != "processing" or not isinstance(constraint, ConstraintClass) or not votes:
             return
         active = set(self._duplicates.get_run_ids(ts))
-        decision = decide_quorum(
-            {worker: vote.group for worker, vote in votes.items()},
-            constraint.options.quorum,
-            len(active - votes.keys()),
-        )
+        groups = {worker: vote.group for worker, vote in votes.items()}
+        decision = decide_quorum(groups, constraint.options.quorum, running=len(active - votes.keys()))
         if decision.agreed:
             self._deliver(ts, decision.agreed, active)
         elif decision.needs_attempt and len(active) < self._speculation.get_replica_target(key):
@@ -313,7 +306,3 @@ class QuorumValidator:
     def _get_node_name(self, worker: str) -> str:
         info = self._registry.workers.get(worker)
         return info.name if info is not None else worker
-
-
-def _get_size_and_group(vote: _Vote) -> tuple[int, str]:
-    return int(vote.message.get("nbytes", 0)), vote.group

@@ -36,8 +36,7 @@ class ReplicationConfig:
 
     replicas: int = 2
     """Number of nodes that hold each result. 1 disables automatic replication."""
-    max_size: int = 1_000_000
-    """Bytes."""
+    max_size: int = 1_000_000  # bytes
     min_runtime: float = 0.1
     """Seconds. Faster tasks are cheaper to recompute than to replicate."""
 
@@ -66,19 +65,15 @@ class ResultReplicator:
         policy: PlacementPolicy,
         thresholds: ReplicationConfig,
     ) -> None:
-        self._scheduler, self._registry, self._constraints, self._policy = (
-            adapter.scheduler,
-            registry,
-            constraints,
-            policy,
-        )
+        self._scheduler, self._tasks = adapter.scheduler, adapter.scheduler.tasks
+        self._registry, self._constraints, self._policy = registry, constraints, policy
         self.config, self._replicate_soon = thresholds, adapter.defer(self.replicate)
         self.replica_targets: dict[Key, int] = {}
         """Desired number of replicas by key, oldest first."""
         self._requested: dict[Key, float] = {}
         """Explicit requests, which survive recomputation. The value is the deadline for the task's submission."""
         self._under_replicated: dict[Key, float] = {}
-        """Results below their target, with the time at which a replica was last requested."""
+        """Results below their target, with the time at which a replica was last requested, or 0 to request one now."""
         adapter.add_handlers({"mesh_set_replicas": self.set_replicas})
 
     def set_replicas(self, keys: Iterable[Key], copies: int) -> int:
@@ -100,10 +95,6 @@ class ResultReplicator:
             self._under_replicated[key] = 0.0
         self._replicate_soon()
         return len(task_keys)
-
-    @property
-    def _tasks(self) -> dict[Key, TaskState]:
-        return self._scheduler.tasks
 
     def on_task_finished(self, key: Key, seconds: float) -> None:
         """Schedule replication if the result was requested or qualifies. `seconds` is the task's runtime."""
@@ -196,12 +187,8 @@ class ReplicaPlacement:
         duplicates: DuplicateAttempts,
         replicator: ResultReplicator,
     ) -> None:
-        self._scheduler, self._registry, self._duplicates, self._replicator = (
-            scheduler,
-            registry,
-            duplicates,
-            replicator,
-        )
+        self._scheduler, self._registry = scheduler, registry
+        self._duplicates, self._replicator = duplicates, replicator
 
     def find_recipient(
         self,

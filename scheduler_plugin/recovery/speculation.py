@@ -36,8 +36,7 @@ class SpeculationConfig:
 
     factor: float = 1.5
     """Multiple of the median runtime of its prefix that a task must exceed."""
-    min_runtime: float = 0.5
-    """Seconds."""
+    min_runtime: float = 0.5  # seconds
     all_tasks: bool = False
     """Whether to include plain Dask tasks, in addition to `@mesh.task` and ``%%mesh``."""
 
@@ -65,13 +64,8 @@ class SpeculationPolicy:
         duplicates: DuplicateAttempts,
         thresholds: SpeculationConfig,
     ) -> None:
-        self._scheduler, self._registry, self._constraints, self._duplicates = (
-            adapter.scheduler,
-            registry,
-            constraints,
-            duplicates,
-        )
-        self._thresholds = thresholds
+        self._scheduler, self._registry, self._constraints = adapter.scheduler, registry, constraints
+        self._duplicates, self._thresholds = duplicates, thresholds
         self._reader = TaskOptionsReader()
         self._under_replicated: dict[Key, None] = {}
         """Ordered set of tasks that have fewer attempts than their target, oldest first."""
@@ -158,12 +152,9 @@ class SpeculationPolicy:
         if ts.key in self.migrating:
             return False
         constraint = self._constraints.by_key.get(ts.key)
-        options = (
-            constraint.options
-            if isinstance(constraint, ConstraintClass)
-            else self._reader.read(ts.run_spec, ts.annotations)
-        )
-        return bool(options.speculation)
+        if isinstance(constraint, ConstraintClass):
+            return bool(constraint.options.speculation)
+        return bool(self._reader.read(ts.run_spec, ts.annotations).speculation)
 
     def can_reattach(self, ts: TaskState) -> bool:
         """Return whether an attempt on a reconnected worker may continue alongside the task's new attempt.
@@ -188,12 +179,12 @@ class SpeculationPolicy:
         return self._runtimes.get(prefix, ())
 
     def _speculate(self) -> None:
-        """Duplicate the longest-running stragglers on idle workers."""
+        """Duplicate the longest-running stragglers on idle workers. Any task on a suspended node is a straggler."""
         scheduler = self._scheduler
         if not scheduler.idle_task_count or scheduler.queued or not self._runtimes:
             return
         now = metrics.time()
-        stragglers: list[tuple[float, int, TaskState]] = []
+        stragglers: dict[TaskState, float] = {}
         for ws in scheduler.workers.values():
             info = self._registry.workers.get(ws.address)
             suspended = info is not None and info.node is not None and info.node.harvest is HarvestState.SUSPENDED
@@ -205,9 +196,8 @@ class SpeculationPolicy:
                     continue
                 runtimes = self._runtimes.get(ts.prefix.name, ())
                 if suspended or is_straggler(seconds + heartbeat_age, runtimes, self._thresholds):
-                    stragglers.append((-seconds, len(stragglers), ts))
-        for _, _, ts in sorted(stragglers)[: len(scheduler.idle_task_count)]:
-            if (
-                self._thresholds.all_tasks or self._reader.is_mesh_task(ts.run_spec, ts.annotations)
-            ) and self.can_duplicate(ts):
+                    stragglers[ts] = seconds
+        for ts in sorted(stragglers, key=lambda ts: -stragglers[ts])[: len(scheduler.idle_task_count)]:
+            enabled = self._thresholds.all_tasks or self._reader.is_mesh_task(ts.run_spec, ts.annotations)
+            if enabled and self.can_duplicate(ts):
                 self._duplicates.add(ts, idle_only=True)

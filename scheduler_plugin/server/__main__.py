@@ -80,13 +80,12 @@ async def serve(
     delegation = DelegationHandler(scheduler, plugin.users, link.delegate)
     authorizer.on_client = delegation.on_client
     authorizer.install(scheduler)
-    plots = None if plots_socket is None else DaskDashboardServer(scheduler, plots_socket)
-    if plots is not None:
-        link.list_plots = plots.list_plots
+    if plots_socket is not None:
+        link.list_plots = DaskDashboardServer(scheduler, plots_socket).list_plots
     async with scheduler:
         await scheduler.register_scheduler_plugin(plugin, idempotent=True)
         plugin.adapter.add_handlers({"mesh_delegate": delegation.delegate})
-        ReconnectHandler(plugin.adapter, plugin.lifecycle.reattachment.can_reattach_any)
+        ReconnectHandler(plugin.adapter, plugin.lifecycle.reattachment.can_reattach_any)  # registers itself
         gc_task = asyncio.create_task(collect_when_idle())
         link.on_scheduler_started(scheduler.address)
         signal_task = asyncio.create_task(_wait_for_signal())

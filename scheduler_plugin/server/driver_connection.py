@@ -150,7 +150,7 @@ class DriverLink:
 
     async def _wait_for_driver(self) -> bool:
         """Return whether a new driver connects before the timeout."""
-        _DriverLogHandler(self._send).replace_stderr()
+        _DriverLogHandler(self._send).replace_stderr()  # stderr was a pipe to the previous driver
         timeout = config.get_seconds("driver.scheduler-orphan-timeout")
         logger.warning("Lost the connection to the driver. Tasks continue. Waiting %g s for a new driver.", timeout)
         with contextlib.suppress(TimeoutError):

@@ -10,7 +10,7 @@ import time
 
 GC_THRESHOLDS = 500_000, 10, 10
 """Thresholds that apply if the scheduler is never idle. Such a collection blocks it for about 0.1 s."""
-MIN_NEW_OBJECTS = 20_000
+MIN_NEW_OBJECTS = 20_000  # fewer allocations are not worth a collection
 MAX_IDLE_CPU = 0.2
 """Fraction of a core up to which the scheduler counts as idle."""
 
@@ -23,7 +23,7 @@ def choose_generation(counts: tuple[int, int, int], cpu_usage: float) -> int | N
 
 
 async def collect_when_idle() -> None:
-    """Freeze all existing objects, then collect garbage after each idle second."""
+    """Exempt all existing objects from collection, then collect garbage after each idle second."""
     gc.freeze()
     gc.set_threshold(*GC_THRESHOLDS)
     while True:

@@ -142,14 +142,13 @@ class NodeDrainer:
         amm = ActiveMemoryManagerExtension(self._scheduler, policies=set(), register=False, start=False)
         policy = RetireWorker(info.address)
         amm.add_policy(policy)
-        elapsed, retries = RETRY_INTERVAL, 0
+        elapsed, retries = RETRY_INTERVAL, 0  # the first request is due immediately
         while self._is_connected(info) and retries <= MAX_RETRIES:
             if elapsed >= RETRY_INTERVAL:
                 elapsed = 0.0
                 amm.run_once()
                 if policy.no_recipients:
-                    # Other nodes may be only temporarily unavailable. The policy has removed itself, so retry with a
-                    # new one.
+                    # Other nodes may become available again. The policy has removed itself, so add a new one.
                     retries += 1
                     policy = RetireWorker(info.address)
                     amm.add_policy(policy)

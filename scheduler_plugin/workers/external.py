@@ -23,7 +23,7 @@ class HeartbeatReader:
         self._scheduler, self._registry = scheduler, registry
         self._nodes: dict[str, Node] = {}
         self._dirty = False
-        self.sampling = False
+        self.sampling = False  # whether the monitor is installed on the workers
 
     async def start(self) -> None:
         """Install the monitor on all workers. It is pickled by value, so they do not need ComputeMesh."""

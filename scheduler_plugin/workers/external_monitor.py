@@ -31,7 +31,7 @@ class ExternalWorkerMonitor(WorkerPlugin):
 
         self._psutil = psutil
         self._process = psutil.Process()
-        self._process.cpu_percent()
+        self._process.cpu_percent()  # the first call of each counter only starts its measurement
         psutil.cpu_percent()
         self._gpus = _open_gpus()
         self._previous_metric = worker.metrics.get("mesh")

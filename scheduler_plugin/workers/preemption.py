@@ -1,9 +1,8 @@
 """Removal of workers whose node was reclaimed by its owner or has failed.
 
 A suspended worker is only paused, and is exempt from Dask's ``worker-ttl``. A worker is removed once its node evicts
-it,
-or once both the agent and the worker have stopped sending heartbeats. Such a removal is expected, so it does not count
-toward the ``allowed-failures`` of any task.
+it, or once both the agent and the worker have stopped sending heartbeats. Such a removal is expected, so it does not
+count toward the ``allowed-failures`` of any task.
 """
 
 from __future__ import annotations

@@ -71,7 +71,7 @@ class WorkerRegistry:
     nodes: dict[str, Node] = field(default_factory=dict)
     workers: dict[str, WorkerInfo] = field(default_factory=dict)
     """By worker address."""
-    version: int = 0
+    version: int = 0  # increases with each change, which invalidates the caches of `ConstraintIndex`
     has_nodes: bool = False
     """Whether any node is known. Otherwise, Dask's own placement applies."""
     heterogeneous: bool = False
@@ -145,10 +145,6 @@ class WorkerRegistry:
         affected = [info for info in self.workers.values() if info.name == name]
         self._apply_change(affected)
 
-    def update_speeds(self) -> None:
-        """Apply the current estimates of the speed model."""
-        self._update_rankings()
-
     def get_by_name(self, name: str) -> WorkerInfo | None:
         """Return the worker of node `name`, if it has one."""
         return next((info for info in self.workers.values() if info.name == name), None)
@@ -172,12 +168,12 @@ class WorkerRegistry:
     def _apply_change(self, affected: list[WorkerInfo]) -> None:
         for info in affected:
             self._refresh(info)
-        self._update_rankings()
+        self.update_speeds()
         self.version += 1
         self.on_change(affected)
 
-    def _update_rankings(self) -> None:
-        """Recompute the relative speeds and the rankings."""
+    def update_speeds(self) -> None:
+        """Recompute the relative speeds and the rankings from the current estimates of the speed model."""
         workers = list(self.workers.values())
         if not self.has_nodes:
             for info in workers:
