@@ -113,7 +113,7 @@ def explain_placement(
     if state == "unknown":
         return f"Unknown task {key!r}: it was never submitted, or its result was released"
     if chosen:
-        others = f"; {format_count(excluded, 'other')} could not run it" if excluded else ""
+        others = f"; {format_count(excluded, 'other node')} could not run it" if excluded else ""
         if state == "processing":
             return f"{key} is assigned to {chosen}{others}"
         status = {"memory": "is done", "forgotten": "its result has been released"}.get(state, f"is {state}")

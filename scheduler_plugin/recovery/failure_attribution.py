@@ -121,7 +121,7 @@ class FailureAttribution:
                 del self._unresolved[address]
             if node_at_fault:
                 self._attribute_to_node(
-                    death, describe_worker_loss(node, False) if is_exit_expected(node) else "the node disconnected"
+                    death, describe_worker_loss(node, False) if is_exit_expected(node) else "its node disconnected"
                 )
         if self._deaths_by_key:
             self._deaths_by_key = {

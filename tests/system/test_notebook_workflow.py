@@ -207,7 +207,7 @@ def test_scheduler_restart_error_in_notebook(cluster: MeshHarness):
         )
         assert response["content"]["status"] == "error"
         assert "restarted" in response["content"]["evalue"]
-        assert "submit" in response["content"]["evalue"]
+        assert "Submit the tasks again" in response["content"]["evalue"]
         cluster.wait_for_nodes("desk")
         response = client.execute_interactive("assert mesh.submit(sum, [40, 2]).result() == 42", timeout=90)
         assert response["content"]["status"] == "ok", response["content"]

@@ -66,9 +66,9 @@ async def test_worker_loss_is_logged_and_updated():
         events = [event for _, event in cluster.scheduler.get_events("mesh") if event["kind"] == "tasks-lost"]
         assert [event["tasks"] for event in events] == [["work-0"]]
         cluster.plugin.set_nodes((replace(LAPTOP, health=Health.DEAD), node("desk")))
-        await async_wait_for(lambda: cluster.plugin.recovery.failures.newest(1)[0]["cause"] == "the node disconnected")
+        await async_wait_for(lambda: cluster.plugin.recovery.failures.newest(1)[0]["cause"] == "its node disconnected")
         release.set()
         assert await cluster.client.gather(futures) == [0, 1]
-        assert "s lost on laptop (the node disconnected)" in cluster.why(futures[0])["message"]
+        assert "s lost on laptop (its node disconnected)" in cluster.why(futures[0])["message"]
         assert "lost" not in cluster.why(futures[1])["message"]
         assert not cluster.plugin.recovery.failures.unrecovered
