@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import logging
 import sys
 from collections.abc import Sequence
 from importlib.metadata import entry_points
@@ -14,18 +15,26 @@ from computemesh._version import __version__
 from computemesh.exceptions import ComputeMeshError
 from computemesh.utils.cli_options import with_log_level
 
+logger = logging.getLogger(__name__)
+
 
 class MeshGroup(click.Group):
     """A command group that loads its subcommands lazily and prints user errors without a traceback."""
 
     def main(self, args: Sequence[str] | None = None, *rest: Any, **extra: Any) -> Any:
-        """Run the command. On a `ComputeMeshError`, print its message and exit with status 1."""
+        """Run the command. On a `ComputeMeshError` or a file error, print a message and exit with status 1."""
         try:
             return super().main(args, *rest, **extra)
         except ComputeMeshError as error:
-            click.secho("Error: ", fg="red", nl=False, err=True)
-            click.echo(str(error), err=True)
-            sys.exit(1)
+            message = str(error)
+        except OSError as error:
+            if error.filename is None:
+                raise
+            logger.debug("The command failed", exc_info=True)
+            message = f"Cannot access {error.filename}: {error.strerror}. Check the path and its permissions."
+        click.secho("Error: ", fg="red", nl=False, err=True)
+        click.echo(message, err=True)
+        sys.exit(1)
 
     def _load_commands(self) -> None:
         if not self.commands:

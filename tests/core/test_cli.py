@@ -1,4 +1,4 @@
-"""The ``--log-level`` option of the ``mesh`` command."""
+"""Logging and error reporting of the ``mesh`` command."""
 
 import subprocess
 import sys
@@ -40,3 +40,13 @@ def test_invalid_log_level():
     result = run_probe("--log-level", "loud")
     assert result.returncode == 2
     assert "'loud' is not one of" in result.stderr
+
+
+@pytest.mark.parametrize("command", ["up", "join"])
+def test_unusable_home(tmp_path, command):
+    home = tmp_path / "home"
+    home.symlink_to(tmp_path / "missing" / "home")  # Unlike permissions, this also stops root.
+    arguments = [sys.executable, "-m", "computemesh", command, "--home", str(home)]
+    result = subprocess.run(arguments, capture_output=True, text=True, timeout=60)
+    assert result.returncode == 1
+    assert result.stderr.startswith(f"Error: Cannot access {home}")
