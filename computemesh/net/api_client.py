@@ -104,7 +104,9 @@ def translate_connection_error(error: OSError, host: str, port: int) -> DriverEr
                 f"A certificate for the connection to {address} has expired ({reason}). If this machine's clock "
                 f"({time.strftime('%Y-%m-%d %H:%M:%S')}) is correct, join or log in again."
             )
-        return AuthenticationError(f"The server at {address} is not the driver of this mesh: {reason}")
+        return AuthenticationError(
+            f"The server at {address} is not the driver of this mesh: {reason}. Check the address and port."
+        )
     if isinstance(error, ssl.SSLError):
         if "ALERT" in str(error.reason or error).upper():  # A TLS alert means that the peer aborted the handshake.
             return AuthenticationError(

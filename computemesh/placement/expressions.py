@@ -45,7 +45,7 @@ def parse(text: str, variables: Collection[str], functions: Collection[str] = ()
     try:
         tree = ast.parse(_expand_sizes(text.strip()), mode="eval")
     except (SyntaxError, ValueError) as error:
-        raise ExpressionError(f"{text!r} is not a valid expression ({error})") from None
+        raise ExpressionError(f"{text!r} is not a valid expression ({error.args[0]})") from None
     called = set()
     for node in ast.walk(tree):
         if isinstance(node, ast.Call):

@@ -232,7 +232,8 @@ def _check_role(connection: ssl.SSLSocket | ssl.SSLObject) -> None:
     peer = parse_peer(connection.getpeercert())
     if expected and (peer is None or peer.role not in expected):
         actual = f"a {peer.role} named {peer.name}" if peer else "a peer without a role"
-        raise ssl.SSLCertVerificationError(f"expected the role {'/'.join(sorted(expected))}, got {actual}")
+        message = f"expected the role {'/'.join(sorted(expected))}, got {actual}"
+        raise ssl.SSLCertVerificationError(ssl.SSL_ERROR_SSL, message)
 
 
 class _RoleCheckedSocket(ssl.SSLSocket):

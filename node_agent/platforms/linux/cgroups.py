@@ -144,7 +144,7 @@ def create_cgroup(
         try:
             group = create(name, limits, candidates)
         except OSError as error:
-            problems.append(f"version {version}: {error.strerror or error}: {error.filename or name}")
+            problems.append(f"cgroup version {version}: {error.strerror or error}: {error.filename or name}")
             continue
         if group is not None:
             mode = "reduced weight" if limits.dedicated else "idle priority"
@@ -180,10 +180,10 @@ def find_parent_cgroups(root: Path, proc_file: Path, problems: list[str]) -> lis
                     if "cpu" in available:
                         parents.append(ParentCgroup(directory, 2, available & set(CONTROLLERS)))
                     else:
-                        problems.append("version 2: the cpu controller is unavailable")
+                        problems.append("cgroup version 2: the cpu controller is unavailable")
                     break
             else:
-                problems.append("version 2: not mounted")
+                problems.append("cgroup version 2: not mounted")
             continue
         names = frozenset("io" if name == "blkio" else name for name in controllers.split(",")) & set(CONTROLLERS)
         mounts = (controllers, *controllers.split(","))
