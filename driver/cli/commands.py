@@ -366,7 +366,10 @@ def msi(file: Path, home: Path | None) -> None:
 @with_json
 @with_home
 def list_tokens(as_json: bool, home: Path | None) -> None:
-    """List tokens without their secrets."""
+    """List valid tokens without their secrets.
+
+    With --json, the list also includes tokens that are no longer valid.
+    """
     from computemesh.driver.cli.tables import show_tokens
 
     _print_response(connect_as_admin(home).get("/v1/tokens"), show_tokens, as_json)
@@ -457,7 +460,10 @@ def node(name: str, as_json: bool, home: Path | None) -> None:
 @with_json
 @with_home
 def events(follow: bool, count: int, node: str, as_json: bool, home: Path | None) -> None:
-    """Show recent events, oldest first."""
+    """Show recent events, oldest first.
+
+    With --json, each line is one JSON object.
+    """
     from computemesh.driver.cli.tables import format_event
 
     client = connect(home)
