@@ -196,7 +196,10 @@ class ProcessGroup:
 
 
 def helper_processes(agent_pid: int) -> list[psutil.Process]:
-    """Return the processes that a private migration service runs for an agent: its helper and the descendants."""
+    """Return an agent's migratable task processes and their parent, the migration helper.
+
+    They descend from the test's `migration_service`, so they are not in the agent's process tree.
+    """
     processes = []
     if MIGRATION_SERVICE_VARIABLE in os.environ:
         for process in psutil.process_iter():

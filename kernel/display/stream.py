@@ -2,6 +2,9 @@
 
 `OutputRouter` queues the messages per cell. `LiveOutput` deduplicates, logs and renders them. `remote.sink` describes
 the message format.
+
+A *run* is one execution of a cell, such as one iteration of ``%%mesh for``. A *duplicate* attempt executes the same run
+on another node at the same time. Its output is shown only if it finishes first.
 """
 
 from __future__ import annotations
@@ -315,7 +318,7 @@ class OutputRouter:
     def __init__(self) -> None:
         self._queues: dict[str, SimpleQueue[dict[str, Any]]] = {}
         self._positions: dict[str, dict[str, int]] = {}
-        """Last position received from each migratable process. Messages can repeat after a migration."""
+        """Last message counter received from each migratable process. Messages can repeat after a migration."""
         self._lock = threading.Lock()
 
     @contextmanager

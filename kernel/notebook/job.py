@@ -68,7 +68,11 @@ def read_input_manifest(state_directory: Path) -> dict[str, int]:
 
 
 def write_start_permit(permit: str, granted: bool) -> None:
-    """Allow or deny the start of a waiting notebook. Called through ``Client.run``."""
+    """Allow or deny the start of a waiting notebook, which polls the file `permit`. Called through ``Client.run``.
+
+    After a node failure, Dask reruns the original task. A client with a newer checkpoint denies that attempt, so that
+    completed cells do not run twice.
+    """
     temporary = Path(f"{permit}.part")
     with contextlib.suppress(FileNotFoundError):  # the task has already exited
         temporary.write_text(GRANTED if granted else DENIED)

@@ -5,6 +5,10 @@ agent's `manager` follows the scheduler's commands and relays the signed dumps t
 
 A process migrates from the *source* node to the *target* node. An *image* is a file that CRIU writes. A *dump* is a
 process's images and task directory, and a *snapshot* is a stored dump.
+
+A *manifest* lists the requirements that the target must meet, such as CPU features and libraries. With *post-copy*, the
+process resumes on the target before its memory has arrived. A worker *adopts* a restored process when it uses that
+process for the task instead of starting a new one.
 """
 
 from computemesh.exceptions import ComputeMeshError

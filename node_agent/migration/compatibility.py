@@ -4,6 +4,8 @@ CRIU's own checks are not enough. It accepts a different library of the same siz
 nodes hash the mapped files. Its CPU check ignores features such as FMA, which numerical libraries select at startup.
 
 The ``find_*`` functions return a reason for the user, or an empty string if the check passes.
+
+The helper is the root process that runs CRIU for an agent.
 """
 
 from __future__ import annotations

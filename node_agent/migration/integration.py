@@ -1,4 +1,7 @@
-"""Connects the migration manager to the worker and to the resource manager."""
+"""Connects the migration manager to the worker and to the resource manager.
+
+The helper is the root process that runs CRIU for an agent.
+"""
 
 from __future__ import annotations
 

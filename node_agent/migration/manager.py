@@ -2,6 +2,8 @@
 
 Two copies of a process never run at the same time. Until the handoff (see `transfer.protocol`), the source resumes its
 copy after any failure. After the handoff, both copies stay suspended until the scheduler chooses one.
+
+See `computemesh.node_agent.migration` for the terms *helper* and *post-copy*.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Lifecycle of an agent's migratable task processes."""
+"""Lifecycle of an agent's migratable task processes.
+
+See `computemesh.node_agent.migration` for the terms *helper*, *post-copy* and *adopt*.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,8 @@
 """Test whether this machine supports migration, by dumping and restoring a small process.
 
 ``criu check`` is not enough: it passes on systems where CRIU cannot dump a process that has a socket.
+
+See `computemesh.node_agent.migration` for the terms *helper* and *manifest*.
 """
 
 from __future__ import annotations

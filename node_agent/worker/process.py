@@ -2,6 +2,8 @@
 
 The process exits when it loses the agent. It also exits when it loses the scheduler, unless it has tasks to reattach:
 the agent decides when and where to reconnect.
+
+To *reattach* a task is to keep it running while the worker registers with the scheduler again (see `reconnect`).
 """
 
 from __future__ import annotations

@@ -148,7 +148,7 @@ class TaskLogPlugin(WorkerPlugin):
         return {} if tail is None else {"text": tail.text()}
 
     def reattach(self, key: Key, old_run_id: int, run_id: int) -> None:
-        """Move the log of a reattached task to its new run ID."""
+        """Move a log to the new run ID of a task that kept running while its worker reconnected."""
         if tail := self._old_tails.pop((key, old_run_id), None):
             self._add((key, run_id), tail)
 

@@ -1,4 +1,7 @@
-"""Changes to task state for which Dask has no transition, and accessors for optional `TaskState` fields."""
+"""Changes to task state for which Dask has no transition, and accessors for optional `TaskState` fields.
+
+A *duplicate attempt* runs a task on an additional worker at the same time (see `recovery.attempts`).
+"""
 
 from __future__ import annotations
 

@@ -5,6 +5,8 @@ workers only with short tasks.
 
 Dask calls `check_idle_saturated` twice per task, so the override reimplements it instead of wrapping it. The result for
 a plain worker is the same as Dask's.
+
+A *duplicate attempt* runs a task on an additional worker at the same time (see `recovery.attempts`).
 """
 
 from __future__ import annotations

@@ -3,6 +3,8 @@
 The scheduler never reads a checkpoint. Workers report the checkpoints they store. The scheduler has the newest one
 copied to a second node, gives the locations to the task's next attempt, and tells workers which ones to retain. A task
 is tracked only after it has looked up its checkpoints.
+
+A *duplicate attempt* runs a task on an additional worker at the same time (see `recovery.attempts`).
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 Small results that were slow to compute are replicated automatically. Others are replicated on request, for example by
 `mesh.persist`. A replica goes to another machine, preferably at another site.
+
+A *duplicate attempt* runs a task on an additional worker at the same time (see `recovery.attempts`).
 """
 
 from __future__ import annotations

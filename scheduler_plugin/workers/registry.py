@@ -1,6 +1,8 @@
 """Registry of Dask workers and their nodes.
 
 Eligibility, scores and relative speeds are computed when node data arrives, which keeps task placement fast.
+
+A *duplicate attempt* runs a task on an additional worker at the same time (see `recovery.attempts`).
 """
 
 from __future__ import annotations

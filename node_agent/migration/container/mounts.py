@@ -2,6 +2,8 @@
 
 The container exposes no more than the worker's sandbox. Its layout is the same on every node, so that paths stay valid
 after a migration: read-only system and Python directories, private /proc, /dev and /dev/shm, and the task directory.
+
+The helper is the root process that runs CRIU for an agent.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""The agent's connection to the migration service."""
+"""The agent's connection to the migration service.
+
+The service forks one root process per connection, the *helper*, which runs CRIU. To migrate a process, the source calls
+`inspect` and `send`. The target calls `prepare`, `check`, `receive`, `restore` and `release`. The *manifest* lists the
+requirements that the target must meet.
+"""
 
 from __future__ import annotations
 
@@ -175,7 +180,10 @@ class HelperClient:
 
 
 def replay_snapshot(request: ReplaySnapshot, stream: int) -> None:
-    """Send `request` and wait until it completes. Needs no session, so it also works while the node has no worker."""
+    """Have a helper verify the stored snapshot on `stream`, and write it back signed for the target node.
+
+    This needs no session, so it also works while the node has no worker.
+    """
     with _translate_errors():
         request_once(_connect(), request, _PEER, REQUEST_TIMEOUT, stream)
 

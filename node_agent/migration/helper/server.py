@@ -2,6 +2,8 @@
 
 The agent is treated as an attacker. Its requests contain validated task names, never paths or process IDs, and it has
 no access to the CRIU images. `HelperClient` documents the operations.
+
+See `computemesh.node_agent.migration` for the terms *helper*, *manifest* and *post-copy*.
 """
 
 from __future__ import annotations

@@ -5,6 +5,8 @@ It runs in the image directory. Its argument is the descriptor of a socket to th
 It replaces ``criu lazy-pages`` and uses the same protocols (``criu/uffd.c`` and ``criu/page-xfer.c`` in CRIU's source).
 CRIU fetches one page per fault, which takes minutes per gigabyte. This handler fetches the surrounding chunk and
 prefetches the remaining memory.
+
+The helper is the root process that runs CRIU for an agent.
 """
 
 from __future__ import annotations

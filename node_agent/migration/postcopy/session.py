@@ -2,6 +2,8 @@
 
 When a userfaultfd is closed, the kernel fills missing pages with zeros, which would corrupt results. The helper
 therefore holds duplicates of the handler's descriptors. If the handler dies, the task blocks until it is killed.
+
+See `computemesh.node_agent.migration` for the terms *helper* and *post-copy*.
 """
 
 from __future__ import annotations

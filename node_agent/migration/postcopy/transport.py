@@ -1,6 +1,8 @@
 """Tunnel CRIU's page server protocol through the connection between two agents.
 
 The protocol has no authentication or encryption, so CRIU gets one end of a socket pair instead of a TCP port.
+
+The helper is the root process that runs CRIU for an agent.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
 """Take, replicate and restore snapshots at the scheduler's request.
 
 Taking and replicating snapshots is cancelled as soon as the owner needs the machine.
+
+The helper is the root process that runs CRIU for an agent.
 """
 
 from __future__ import annotations

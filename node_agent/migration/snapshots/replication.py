@@ -7,6 +7,8 @@ Replication is incremental::
                                       <-    IDs of existing snapshots
     missing blocks, manifest, index   ->
                                       <-    acknowledgment
+
+See `computemesh.node_agent.migration` for the terms *manifest* and *adopt*.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 Hashing runs outside the agent, so that the agent stays responsive to the owner and can cancel the snapshot at once.
 The agent sends `BeginSnapshot`, `StoreFiles` and `StoreMemory` over the standard streams, in this order.
+
+The helper is the root process that runs CRIU for an agent.
 """
 
 from __future__ import annotations

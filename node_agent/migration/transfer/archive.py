@@ -2,6 +2,8 @@
 
 Received records are untrusted. Paths must stay inside the task directory, and symlinks are created last so that nothing
 is written through them. Transfer failures raise `MigrationError`.
+
+See `computemesh.node_agent.migration` for the term *post-copy*.
 """
 
 from __future__ import annotations

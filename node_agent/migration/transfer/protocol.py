@@ -17,6 +17,8 @@ With post-copy, the handoff comes first, because the restore already needs pages
     pages                     <->   (reports "arrived" again when all pages are loaded)
 
 Before the handoff, the source may resume its copy at any time. After it, both nodes wait for the scheduler.
+
+See `computemesh.node_agent.migration` for the terms *helper*, *manifest* and *post-copy*.
 """
 
 from __future__ import annotations

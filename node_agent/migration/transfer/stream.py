@@ -2,6 +2,8 @@
 
 A record has a kind, a name, a number (such as an offset or a file mode, depending on the kind) and data.
 Nothing is unpickled. The sockets block and are used from threads, which lets one core encrypt about 1 GB/s.
+
+The helper is the root process that runs CRIU for an agent.
 """
 
 from __future__ import annotations

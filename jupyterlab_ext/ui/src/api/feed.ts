@@ -1,4 +1,7 @@
-/** Feed messages and the reducer that applies them. Mirrors computemesh/protocol/dashboard.py. */
+/**
+ * Messages of the feed (the WebSocket that streams the mesh's state), and the reducer that applies them.
+ * Mirrors computemesh/protocol/dashboard.py.
+ */
 
 /** Memory is in bytes and loads are in percent. Unknown values are null. */
 export interface NodeRow {
@@ -6,6 +9,7 @@ export interface NodeRow {
   readonly site: string;
   readonly pools: readonly string[];
   readonly health: 'alive' | 'suspected' | 'dead';
+  /** Whether the mesh may use ("harvest") the node's idle capacity. `in-use` means in use by its owner. */
   readonly harvest: 'in-use' | 'blocked-by-policy' | 'available' | 'suspended' | 'evicting';
   readonly cordoned: boolean;
   readonly draining: boolean;
