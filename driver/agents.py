@@ -1,4 +1,7 @@
-"""The driver's side of the agent protocol, independent of the transport."""
+"""The driver's side of the agent protocol, independent of the transport.
+
+An agent's *incarnation* is a number that increases each time the agent starts.
+"""
 
 from __future__ import annotations
 

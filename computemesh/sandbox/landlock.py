@@ -106,5 +106,5 @@ def _syscall(*arguments: int | bytes) -> int:
     result: int = ctypes.CDLL(None, use_errno=True).syscall(*arguments)
     if result < 0:
         number = ctypes.get_errno()
-        raise OSError(number, f"Landlock: {os.strerror(number)}")
+        raise OSError(number, f"Cannot restrict access with Landlock: {os.strerror(number)}")
     return result

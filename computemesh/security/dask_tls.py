@@ -55,7 +55,8 @@ class MeshSecurity(Security):
     def _context(self, role: str, server: bool) -> ssl.SSLContext:
         if self._client_only and (server or role != "client"):
             raise ConfigurationError(
-                f"A {role} without a verifier would accept revoked nodes: start it with `mesh join` or `mesh up`"
+                f"These TLS settings are only for clients. A {role} that uses them would accept revoked nodes: "
+                "start it with `mesh join` or `mesh up`"
             )
         context = self._contexts.get((role, server))
         if context is None:

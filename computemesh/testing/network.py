@@ -53,7 +53,7 @@ def call_in_namespace(name: str, function: Callable[[], T]) -> T:
     def enter_and_call() -> T:
         with Path("/run/netns", name).open() as namespace:
             if ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), CLONE_NEWNET):
-                raise OSError(ctypes.get_errno(), f"setns to {name}")
+                raise OSError(ctypes.get_errno(), f"Cannot enter the network namespace {name}")
         return function()
 
     # setns affects only the calling thread, so use a temporary one.

@@ -1,4 +1,7 @@
-"""WebSocket endpoints for agents and dashboard clients."""
+"""WebSocket endpoints for agents and dashboard clients.
+
+An agent's *incarnation* is a number that increases each time the agent starts.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Node queries, health tracking and administration."""
+"""Node queries, health tracking and administration.
+
+An agent's *incarnation* is a number that increases each time the agent starts.
+"""
 
 from __future__ import annotations
 

@@ -150,6 +150,7 @@ class WakeOnLan:
         get_nodes: Callable[[], Iterable[Node]],
         send_to_agent: Callable[[str, Message], bool],
         query_scheduler: Callable[[str], Awaitable[dict[str, Any]]],
+        # Takes an event's kind, text and node name.
         record: Callable[[str, str, str], object],
     ) -> None:
         self._get_nodes, self._send_to_agent = get_nodes, send_to_agent

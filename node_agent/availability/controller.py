@@ -65,6 +65,7 @@ class AvailabilityController:
         self,
         config: AvailabilityConfig,
         clock: Callable[[], Timestamp],
+        # Takes an event's kind and text.
         report: Callable[[str, str], None],
         networks: Callable[[], NetworkState] = read_network_state,
     ) -> None:

@@ -1,4 +1,7 @@
-"""The agent's session with the driver, which lasts across reconnects."""
+"""The agent's session with the driver, which lasts across reconnects.
+
+An agent's *incarnation* is a number that increases each time the agent starts.
+"""
 
 from __future__ import annotations
 

@@ -107,6 +107,7 @@ class FailureLog:
         self,
         scheduler: Scheduler,
         get_assignment_time: Callable[[Key], float | None],
+        # Takes an event's kind, text, node name and data.
         report: Callable[[str, str, str, dict[str, Any]], None],
         attempts: AttemptHistory,
     ) -> None:

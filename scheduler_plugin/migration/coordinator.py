@@ -151,6 +151,7 @@ class TargetSelector:
             return info.unschedulable_reasons[0]
         if ws not in self._scheduler.running:
             return f"has a worker that is {ws.status.name}"
+        # Dask does not count the slots of duplicate attempts, or the additional slots of multi-core tasks.
         reserved, assigned = info.duplicate_slots + info.extra_slots, len(ws.processing) - len(ws.long_running)
         if reserved + assigned >= ws.nthreads and not (urgent and reserved + _count_long_tasks(ws) < ws.nthreads):
             return "has no free slot"
@@ -236,6 +237,7 @@ class MigrationCoordinator:
         checkpoints: CheckpointTracker,
         users: ClientUsers,
         report: EventReporter,
+        # Takes the key, worker, save time, seconds from save to failure, and True for a snapshot. Returns seconds lost.
         record_resume: Callable[[Key, str, float, float, bool], float],
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
@@ -488,6 +490,7 @@ class MigrationCoordinator:
                 self._start(key, target, reason)
 
     def _get_eviction_reason(self, info: WorkerInfo) -> str:
+        # A node is in `forced_reasons` while the scheduler drains it.
         return get_eviction_reason(info.node, info.name in self._registry.forced_reasons, self._registry.limits)
 
     def _ack_timed_out(self, migration: ActiveMigration, now: float) -> bool:

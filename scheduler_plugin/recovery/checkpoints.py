@@ -111,7 +111,9 @@ class CheckpointTracker:
         registry: WorkerRegistry,
         sample_workers: Callable[[Collection[WorkerState]], Collection[WorkerState]],
         get_duplicates: Callable[[Key], Iterable[str]],
+        # Takes an event's kind, text, node name and data.
         report: Callable[[str, str, str, dict[str, Any]], None],
+        # Takes the key, worker, save time and seconds from save to failure. Returns the seconds lost.
         record_resume: Callable[[Key, str, float, float], float],
     ) -> None:
         self._scheduler, self._registry, self._sample_workers = adapter.scheduler, registry, sample_workers

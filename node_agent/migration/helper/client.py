@@ -68,6 +68,7 @@ class HelperClient:
         self._channel = Channel(SocketTransport(self._socket, accept_fds=True), HelperReady | TaskExited, _PEER)
         message = OpenSession(msgspec.Raw(msgspec.json.encode(container)))
         if privileged:
+            # Only root can open the settings file, so its descriptor proves the privilege.
             with _translate_errors(), settings_path().open("rb") as credential:
                 self._channel.notify(message, credential.fileno())
         else:

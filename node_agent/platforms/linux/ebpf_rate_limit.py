@@ -176,5 +176,5 @@ def _bpf(command: int, attributes: bytes) -> int:
     result: int = libc.syscall(number, command, buffer, len(buffer))
     if result < 0:
         error = ctypes.get_errno()
-        raise OSError(error, f"bpf: {os.strerror(error)}")
+        raise OSError(error, f"the bpf system call for the network rate limit failed: {os.strerror(error)}")
     return result
