@@ -1,4 +1,7 @@
-"""The scheduler's sandbox: a stricter variant of the worker's, because it runs next to the driver's keys."""
+"""The scheduler's sandbox: a stricter variant of the worker's, because it runs next to the driver's keys.
+
+A *layer* is a sandbox mechanism, such as bubblewrap or Landlock.
+"""
 
 from __future__ import annotations
 

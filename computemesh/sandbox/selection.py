@@ -1,4 +1,7 @@
-"""Lists the sandbox layers that the configuration and this machine allow."""
+"""Lists the sandbox layers that the configuration and this machine allow.
+
+A *layer* is a sandbox mechanism, such as bubblewrap or Landlock.
+"""
 
 from __future__ import annotations
 

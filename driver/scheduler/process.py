@@ -2,6 +2,8 @@
 
 The scheduler runs user code. The driver therefore records the process ID and the sandbox itself, and reads no file
 that the scheduler can write.
+
+A scheduler that outlives its driver is *orphaned*. The next driver *adopts* it instead of starting a new one.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Synchronizes the scheduler process with the driver's nodes and certificates."""
+"""Synchronizes the scheduler process with the driver's nodes and certificates.
+
+A scheduler that outlives its driver is *orphaned*. The next driver *adopts* it instead of starting a new one.
+"""
 
 from __future__ import annotations
 

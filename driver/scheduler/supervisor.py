@@ -2,6 +2,8 @@
 
 The scheduler has its own process because a large graph blocks its event loop for seconds. The driver must keep
 receiving heartbeats during that time.
+
+A scheduler that outlives its driver is *orphaned*. The next driver *adopts* it instead of starting a new one.
 """
 
 from __future__ import annotations

@@ -272,7 +272,9 @@ class WorkerCheckpointBackend:
         self._report_lock = asyncio.Lock()
         self._progress, self._note = (0.0, 0.0), ""
         self.save_duration: float | None = 0.0
+        """Seconds that the last save took. None during a save, or if checkpoints are not stored."""
         self.tracker: object = None
+        """Holds the state of ``mesh.resume`` for this attempt."""
 
     def _get_candidates(self) -> Iterator[tuple[str, list[str]]]:
         if self._candidates is None:

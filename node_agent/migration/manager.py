@@ -442,7 +442,8 @@ class MigrationManager:
             raise MigrationError(f"the driver has not announced the transfer of {offer.name}") from None
         if (announcement.source, announcement.name) != (source, offer.name):
             raise MigrationError(
-                f"the driver announced {announcement.name} from {announcement.source}, not {offer.name} from {source}"
+                f"node {source} is not authorized to send process {offer.name}, "
+                f"because the driver announced {announcement.name} from {announcement.source} for this transfer"
             )
         del self._announcements[offer.transfer_id]
         if announcement.snapshot_only:

@@ -1,4 +1,7 @@
-"""Selects the strongest sandbox that works on this machine, by running this module in it as a probe."""
+"""Selects the strongest sandbox that works on this machine, by running this module in it as a probe.
+
+A *layer* is a sandbox mechanism, such as bubblewrap or Landlock.
+"""
 
 from __future__ import annotations
 
@@ -104,7 +107,7 @@ def _expose_paths(sandbox: Sandbox, home: Path, support: SandboxSupport) -> Sand
         if exclude([directory], private)[0] != [Path(directory)]:
             raise ConfigurationError(
                 f"computemesh.agent.task-limits.write lists {directory}, so tasks could change the mesh's keys or "
-                f"state. List only directories that do not overlap with a mesh home, such as {home}."
+                f"state. List only directories that do not overlap with {home} or another mesh home."
             )
     system, split_system = exclude(SYSTEM, private)
     python = [path for path in python_directories() if not any(map(Path(path).is_relative_to, system))]

@@ -237,7 +237,7 @@ class MigrationCoordinator:
         checkpoints: CheckpointTracker,
         users: ClientUsers,
         report: EventReporter,
-        # Takes the key, worker, save time, seconds from save to failure, and True for a snapshot. Returns seconds lost.
+        # Takes the key, worker, save time, seconds from save to failure and a snapshot flag. Returns seconds lost.
         record_resume: Callable[[Key, str, float, float, bool], float],
         clock: Callable[[], float] = time.monotonic,
     ) -> None:

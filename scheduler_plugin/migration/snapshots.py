@@ -156,7 +156,7 @@ class SnapshotCoordinator:
         migrating: Collection[Key],
         report: EventReporter,
         send: Callable[[Message], None],
-        # Takes the key, worker, save time, seconds from save to failure, and True for a snapshot. Returns seconds lost.
+        # Takes the key, worker, save time, seconds from save to failure and a snapshot flag. Returns seconds lost.
         record_resume: Callable[[Key, str, float, float, bool], float],
         clock: Callable[[], float],
     ) -> None:

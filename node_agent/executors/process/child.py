@@ -74,7 +74,9 @@ class ProcessCheckpointBackend:
     def __init__(self, client: CheckpointClient) -> None:
         self._client = client
         self.save_duration: float | None = 0.0
+        """Seconds that the last save took. None during a save, or if checkpoints are not stored."""
         self.tracker: object = None
+        """Holds the state of ``mesh.resume`` for this attempt."""
 
     def load(self) -> list[Buffer] | None:
         """Return the newest complete checkpoint. Each further call returns the next older one."""
@@ -288,7 +290,7 @@ def _encode_stats(cpu_start: float, reusable: bool) -> bytes:
         "peak_memory": get_peak_memory(),
         "stop": time.monotonic(),
         "reusable": reusable,
-        "preload_deferred": uses_deferred_modules(),
+        "preload_deferred": uses_deferred_modules(),  # Whether to import these modules ahead of later tasks.
     }
     return json.dumps(stats).encode()
 

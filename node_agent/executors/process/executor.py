@@ -1,4 +1,7 @@
-"""The ``process`` executor of a Dask worker. Unlike a thread, a task process can be interrupted or killed."""
+"""The ``process`` executor of a Dask worker. Unlike a thread, a task process can be interrupted or killed.
+
+To *adopt* a migrated or restored process is to use it for its task instead of starting a new one.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,8 @@
 
 The agent starts these processes in containers and restores them after a migration. The worker exchanges frames with
 them through a file channel. Signals go through the agent, because only the agent knows the PIDs.
+
+To *adopt* a migrated or restored process is to use it for its task instead of starting a new one.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The worker plugin that installs the process executor and checkpoint storage."""
+"""The worker plugin that installs the process executor and checkpoint storage.
+
+To *adopt* a migrated or restored process is to use it for its task instead of starting a new one.
+"""
 
 from __future__ import annotations
 
