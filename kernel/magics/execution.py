@@ -1,4 +1,8 @@
-"""Client side of a submitted cell: start the runs, stream their output, collect outcomes and handle interrupts."""
+"""Client side of a submitted cell: start the runs, stream their output, collect outcomes and handle interrupts.
+
+A *run* is one execution of the cell, such as one iteration of ``%%mesh for``. A *chunk* is a group of runs that one
+Dask task executes in sequence.
+"""
 
 from __future__ import annotations
 

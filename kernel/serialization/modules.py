@@ -239,7 +239,9 @@ def _extract_bundle(digest: str, files: tuple[tuple[str, bytes], ...]) -> str:
     for path, content in files:
         target = directory.joinpath(*Path(path).parts)
         if Path(path).is_absolute() or ".." in Path(path).parts:
-            raise ValueError(f"Cannot extract the uploaded module {path!r}. Its path must be relative and without '..'.")
+            raise ValueError(
+                f"Cannot extract the uploaded module {path!r}. Its path must be relative and without '..'."
+            )
         target.parent.mkdir(parents=True, exist_ok=True)
         target.write_bytes(content)
     if not _directories:

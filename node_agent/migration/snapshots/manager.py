@@ -240,7 +240,7 @@ class SnapshotManager:
     async def _dump(self, writer: WriterProcess, process: ManagedProcess) -> float:
         """Capture the memory and files while the task is suspended, and return the downtime in seconds."""
         start_time = time.monotonic()
-        process.held = True
+        process.held = True  # Keeps the process suspended until `release_hold`.
         try:
             await self._registry.run_in_thread(writer.request, StoreFiles())
             if not process.held:

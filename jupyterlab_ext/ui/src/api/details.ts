@@ -12,7 +12,9 @@ export interface Attempt {
   readonly outcome: string;
   readonly reason: string;
   readonly time_lost: number;
+  /** The node on which the task continued after this attempt was lost. */
   readonly recovery_node: string;
+  /** How the task continued, such as "resumed from a checkpoint". */
   readonly recovery: string;
 }
 
@@ -51,6 +53,7 @@ export interface MachineDetails {
   readonly architecture: string;
   /** The agent's container runtime. Empty outside a container. */
   readonly container: string;
+  /** The operating system mechanism that lowers the priority of tasks. */
   readonly priority: string;
   readonly sandbox: string;
   readonly versions: Readonly<Record<string, string>>;
