@@ -214,7 +214,11 @@ class WorkerSupervisor:
             return WorkerExit.START_FAILED
         if is_disk_full(self._resources.sandbox.work):
             return WorkerExit.DISK_FULL
-        self.host = _get_local_address(scheduler)
+        try:
+            self.host = _get_local_address(scheduler)
+        except OSError as error:
+            logger.warning("Cannot find a route to the scheduler at %s: %s", scheduler, error)
+            return WorkerExit.START_FAILED
         connect = partial(self._connect, scheduler, await prepare_migration())
         return await self._resources.run(["-m", "computemesh.node_agent.worker"], connect)
 
