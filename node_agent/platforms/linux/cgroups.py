@@ -272,7 +272,7 @@ def _create_v1(name: str, limits: CgroupLimits, candidates: Iterable[ParentCgrou
                     has_quota = True
             optional = {"memory.soft_limit_in_bytes": str(limits.memory), "pids.max": str(limits.processes)}
             if limits.lower_priority:
-                optional["blkio.bfq.weight"] = str(DEDICATED_WEIGHT * 10 if limits.dedicated else 1)
+                optional["blkio.bfq.weight"] = str(DEDICATED_WEIGHT if limits.dedicated else 1)
             for file, text in optional.items():
                 if (directory / file).exists():
                     with log_and_suppress(OSError):

@@ -212,3 +212,12 @@ def test_stale_groups_need_write_access(tmp_path, monkeypatch, writable):
     monkeypatch.setattr(cgroups.os, "access", lambda *_: writable)
     cgroups.remove_stale(tmp_path)
     assert stale.exists() is not writable
+
+
+def test_v1_io_weight_is_below_default(tmp_path: Path) -> None:
+    proc_file, directories = make_v1_tree(tmp_path)
+    weight = directories["cpu"] / "computemesh-1" / "blkio.bfq.weight"
+    weight.parent.mkdir()
+    weight.write_text("100")
+    create_cgroup("computemesh-1", DEDICATED, tmp_path, proc_file)
+    assert weight.read_text() == "50"
