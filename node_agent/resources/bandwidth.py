@@ -44,7 +44,9 @@ def _read_interface_bytes() -> int:
 
 def _create_traffic_cgroup() -> Path:
     # The entry for cgroup v2 is "0::/PATH".
-    path = next(line[3:] for line in PROC_CGROUP.read_text("ascii").splitlines() if line.startswith("0::"))
+    path = next((line[3:] for line in PROC_CGROUP.read_text("ascii").splitlines() if line.startswith("0::")), None)
+    if path is None:
+        raise FileNotFoundError(f"{PROC_CGROUP} has no entry for cgroup v2")
     # In a container, the path is the host's and only the container's subtree is mounted.
     for parent in (mount / subpath for mount in (CGROUP_ROOT, CGROUP_ROOT / "unified") for subpath in (path[1:], "")):
         if (parent / "cgroup.controllers").exists():

@@ -7,6 +7,7 @@ import sys
 
 import pytest
 
+from computemesh.node_agent.resources import bandwidth
 from computemesh.node_agent.resources.bandwidth import OWNER_TRAFFIC_DELAY, BandwidthLimiter, update_debt
 from computemesh.node_agent.resources.cpu import duty_cycle
 from computemesh.testing import async_wait_for
@@ -95,3 +96,10 @@ async def test_udp_flood_is_limited():
             flood.kill()
             await flood.wait()
     assert sent / elapsed < 1.3 * rate
+
+
+def test_traffic_cgroup_without_v2(tmp_path, monkeypatch):
+    (tmp_path / "cgroup").write_text("4:cpu,cpuacct:/user\n")
+    monkeypatch.setattr(bandwidth, "PROC_CGROUP", tmp_path / "cgroup")
+    with pytest.raises(FileNotFoundError, match="cgroup v2"):
+        bandwidth._create_traffic_cgroup()
