@@ -119,16 +119,17 @@ def run_agent(options: JoinOptions, home: Path | None) -> None:
 def join_as_service(options: JoinOptions, home: Path | None) -> str:
     """Enroll the node, install the agent as a service, and return the node's name.
 
-    Service support and options are checked first, so that these errors do not consume the token.
+    Service support and options are checked first, so that these errors neither consume the token nor stop the service.
     """
     directory = home_directory(home)
     check_name(options.name)
     service, definition = get_default_service(directory)
+    merged = merge_saved_options(options, directory / OPTIONS_FILE)
+    parse_resources(merged)
+    _check_enrollment(merged, directory / "node")
     # A running service would hold the lock on the home directory and keep running its old version.
     uninstall(definition)
     with _lock_home(directory):
-        merged = merge_saved_options(options, directory / OPTIONS_FILE)
-        parse_resources(merged)
         identity = load_or_enroll(merged, directory / "node")
         save_options(merged, directory / OPTIONS_FILE)
     install(service, definition)
@@ -239,13 +240,8 @@ def load_or_enroll(options: JoinOptions, directory: Path) -> Identity:
     DriverError
         If the driver is unreachable or rejects the token.
     """
-    try:
-        stored = load_identity(directory)
-    except NotConnectedError:
-        stored = None
+    stored = _check_enrollment(options, directory)
     if options.token:
-        if not options.ca:
-            raise ConfigurationError("--token needs --ca. Copy the full command from `mesh up` or `mesh token create`.")
         name = options.name or default_name(socket.gethostname())
         try:
             return try_candidates(
@@ -259,17 +255,30 @@ def load_or_enroll(options: JoinOptions, directory: Path) -> Identity:
             # Running the same join command again must work, although its token is used up.
             logger.warning("Ignoring the token because this machine is already enrolled as %s: %s", stored.name, error)
             return stored
-    if stored is None:
+    assert stored is not None  # noqa: S101 - checked by _check_enrollment
+    return with_driver_address(stored, options.host) if options.host else stored
+
+
+def _check_enrollment(options: JoinOptions, directory: Path) -> Identity | None:
+    """Validate the enrollment options without contacting the driver. Return the stored identity, if any."""
+    try:
+        stored = load_identity(directory)
+    except NotConnectedError:
+        stored = None
+    if options.token:
+        if not options.ca:
+            raise ConfigurationError("--token needs --ca. Copy the full command from `mesh up` or `mesh token create`.")
+    elif stored is None:
         raise NotConnectedError(
             f"This machine has not joined a mesh (no credentials in {directory}). Run `mesh join HOST --token … "
             "--ca …`. Your administrator gets this command from `mesh token create --role node`."
         )
-    if options.name and options.name != stored.name:
+    elif options.name and options.name != stored.name:
         raise ConfigurationError(
             f"Cannot use --name {options.name!r}: this machine is already enrolled as {stored.name!r}. "
             "To rename it, join again with a new token."
         )
-    return with_driver_address(stored, options.host) if options.host else stored
+    return stored
 
 
 def _find_drivers(options: JoinOptions) -> Iterable[str]:

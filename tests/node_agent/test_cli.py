@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
 
-from computemesh.exceptions import AgentNotRunningError
+from computemesh.exceptions import AgentNotRunningError, ConfigurationError
+from computemesh.node_agent.cli import join
 from computemesh.node_agent.cli.commands import status
 from computemesh.node_agent.cli.doctor import doctor
 
@@ -34,3 +36,12 @@ def test_doctor_rejects_unused_options(arguments: str, message: str) -> None:
     result = CliRunner().invoke(doctor, arguments)
     assert result.exit_code == 2
     assert message in result.output
+
+
+@pytest.mark.parametrize(("invalid", "message"), [({"memory": "lots"}, "lots"), ({"ca": ""}, "needs --ca")])
+def test_invalid_join_keeps_service(tmp_path, monkeypatch, invalid, message):
+    monkeypatch.setattr(join, "get_default_service", lambda _home: (None, None))
+    monkeypatch.setattr(join, "uninstall", lambda _definition: pytest.fail("The service was uninstalled."))
+    options = join.JoinOptions("driver", "token", "ca", "desk", None, None, "", "", "", (), False)
+    with pytest.raises(ConfigurationError, match=message):
+        join.join_as_service(replace(options, **invalid), tmp_path)
