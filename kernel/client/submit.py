@@ -92,7 +92,7 @@ def submit(function: Callable[..., object], /, *args: object, **kwargs: object) 
     options, kwargs = split_keywords(function, kwargs, SubmitKeywords.__optional_keys__)
     name, ttl = _pop_job_options(options)
     futures = submit_calls(function, options, [args], call_kwargs=kwargs)
-    _record_job(function, futures, name, ttl)
+    _record_job("submit", function, futures, name, ttl)
     return futures[0]
 
 
@@ -148,7 +148,7 @@ def map(function: Callable[..., object], /, *iterables: Iterable[object], **kwar
     progress = options.pop("progress", False)
     name, ttl = _pop_job_options(options)
     futures = submit_calls(function, options, zip(*iterables, strict=False), shared_kwargs=kwargs)
-    _record_job(function, futures, name, ttl)
+    _record_job("map", function, futures, name, ttl)
     if progress and futures:
         show_progress(futures, _get_key_prefix(function))
     return futures
@@ -481,9 +481,9 @@ def _pop_job_options(options: dict[str, Any]) -> tuple[str | None, float | None]
 
 
 def _record_job(
-    function: Callable[..., object], futures: list[MeshFuture[Any]], name: str | None, ttl: float | None
+    kind: str, function: Callable[..., object], futures: list[MeshFuture[Any]], name: str | None, ttl: float | None
 ) -> None:
-    kind, title = "map" if len(futures) > 1 else "submit", get_function_name(function)
+    title = get_function_name(function)
     if name is not None:
         keep(futures, name, ttl=ttl, kind=kind, title=title)
     elif futures:

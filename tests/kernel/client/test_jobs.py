@@ -181,3 +181,11 @@ def test_map_progress_updates_one_display(mesh, monkeypatch, gate):
     assert any(" running on worker " in data["text/plain"] for data, _, _ in displays)
     assert displays[-1][0]["text/plain"].startswith("slow: 4 in ")
     assert displays[-1][0]["text/plain"].endswith("; 1 failed")
+
+
+@pytest.mark.parametrize("name", [None, "single"])
+def test_one_item_map_returns_list(name):
+    futures = computemesh.map(abs, [-1], job=name)
+    assert computemesh.gather(futures) == [1]
+    [job] = computemesh.jobs()
+    assert job.result(timeout=DEFAULT_TIMEOUT) == [1]
