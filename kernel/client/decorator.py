@@ -26,6 +26,9 @@ P = ParamSpec("P")
 T = TypeVar("T")
 Return_co = TypeVar("Return_co", covariant=True)
 
+_EXECUTOR_ATTRIBUTE = "__mesh_executor__"
+"""Holds the executor that the user requested, as opposed to one that other options imply."""
+
 
 class Task(Protocol[P, Return_co, T]):
     """A function decorated with `task`.
@@ -161,13 +164,14 @@ class Task(Protocol[P, Return_co, T]):
         9
         """
         merged = {**get_options(self), **options}
+        executor = options.get("executor", getattr(self, _EXECUTOR_ATTRIBUTE, None))
         # Removing an option also removes the options that it implied.
         disables_process_option = not all(options.get(name, True) for name in ("timeout", "checkpoint", "migrate"))
-        if disables_process_option and "executor" not in options:
-            merged.pop("executor", None)
+        if disables_process_option:
+            merged["executor"] = executor
         if "quorum" in options and options["quorum"] is None and "agree" not in options:
             merged.pop("agree", None)
-        return cast(Self, _decorate(validate_options(merged), _copy_function(self)))
+        return cast(Self, _decorate(validate_options(merged), executor, _copy_function(self)))
 
 
 class _TaskMethod(partial[object]):
@@ -293,15 +297,16 @@ def task(
     9
     """
     options = validate_options({name: value for name, value in locals().items() if name != "function"})
-    return partial(_decorate, options) if function is None else _decorate(options, function)
+    return partial(_decorate, options, executor) if function is None else _decorate(options, executor, function)
 
 
-def _decorate(options: Mapping[str, object], target: object) -> object:
+def _decorate(options: Mapping[str, object], executor: str | None, target: object) -> object:
     function = target.__func__ if isinstance(target, staticmethod | classmethod) else target
     if isinstance(function, type) or not callable(function):
         raise InvalidRequirementError(f"@mesh.task expects a function or method, but got {_get_name(target)}.")
     try:
         set_options(function, options)
+        setattr(function, _EXECUTOR_ATTRIBUTE, executor)
         for name in ("submit", "map", "local", "options"):
             setattr(function, name, _TaskMethod(getattr(Task, name), function))
     except AttributeError:

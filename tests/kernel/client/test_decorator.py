@@ -422,3 +422,11 @@ def test_persist_list(mesh):
     assert computemesh.persist(futures) == futures
     (value,) = computemesh.persist([dask.delayed(abs)(-3)])
     assert value.compute() == 3
+
+
+@pytest.mark.parametrize("executor", ["thread", "process"])
+@pytest.mark.parametrize("removed", [{"timeout": None}, {"checkpoint": False}, {"migrate": False}])
+def test_options_keeps_explicit_executor(executor, removed):
+    for function in (computemesh.task(executor=executor)(lambda: 1), plain.options(executor=executor)):
+        assert get_options(function.options(**removed)) == {"executor": executor}
+        assert get_options(function.options(executor=None).options(**removed)) == {}
