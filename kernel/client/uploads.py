@@ -157,10 +157,9 @@ def _walk(root: Path, destination: PurePosixPath) -> Iterator[tuple[Path, str]]:
         yield root, str(destination)
         return
     real_root = root.resolve()
-    seen = {real_root}
-    stack = [(root, destination)]
+    stack = [(root, destination, {real_root})]
     while stack:
-        directory, destination = stack.pop()
+        directory, destination, ancestors = stack.pop()
         entries = sorted(entry for entry in directory.iterdir() if entry.name not in IGNORED_DIRECTORIES)
         if not entries and str(destination) != ".":
             yield directory, str(destination)
@@ -169,11 +168,10 @@ def _walk(root: Path, destination: PurePosixPath) -> Iterator[tuple[Path, str]]:
             if entry.is_symlink():
                 if not real.is_relative_to(real_root):
                     raise _upload_error(entry, f"the symbolic link points outside {str(root)!r}, to {real}")
-                if not real.exists() or real in seen or directory.resolve().is_relative_to(real):
+                if not real.exists() or real in ancestors or directory.resolve().is_relative_to(real):
                     raise _upload_error(entry, "the symbolic link is broken or circular")
             if real.is_dir():
-                seen.add(real)
-                stack.append((entry, destination / entry.name))
+                stack.append((entry, destination / entry.name, ancestors | {real}))
             else:
                 yield entry, str(destination / entry.name)
 

@@ -219,3 +219,15 @@ def test_fsspec_urls(mesh, directory):
         threading.Thread(target=server.serve_forever, daemon=True).start()
         assert computemesh.submit(read_url, f"http://127.0.0.1:{server.server_port}/data/a.csv").result() == b"1,2\n"
         server.shutdown()
+
+
+def test_link_to_sibling_directory(mesh, directory):
+    data = directory / "data"
+    (data / "latest").symlink_to(data / "deep")
+    uploads = computemesh.upload("data")
+    assert sorted(uploads.paths) == ["data/a.csv", "data/deep/b.bin", "data/latest/b.bin"]
+    uploads.forget()
+    (data / "deep" / "link").symlink_to(data / "empty")
+    (data / "empty" / "link").symlink_to(data / "deep")
+    with pytest.raises(SerializationError, match="circular"):
+        computemesh.upload("data")
