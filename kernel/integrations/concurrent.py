@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import concurrent.futures
+import contextlib
 import itertools
 import threading
 import time
@@ -164,18 +165,16 @@ def _unwrap_future(value: object) -> object:
 
 
 def _copy_outcome(future: concurrent.futures.Future[T], remote: MeshFuture[T]) -> None:
-    try:
-        if future.cancelled() or not future.set_running_or_notify_cancel():
-            return
-    except concurrent.futures.InvalidStateError:
-        # Another thread has just cancelled it.
+    if future.cancelled():
         return
-    try:
-        result = remote.result()
-    except BaseException as error:
-        future.set_exception(error)
-    else:
-        future.set_result(result)
+    # Another thread can still cancel the future. `_on_done` then notifies the waiters, which must happen only once.
+    with contextlib.suppress(concurrent.futures.InvalidStateError):
+        try:
+            result = remote.result()
+        except BaseException as error:
+            future.set_exception(error)
+        else:
+            future.set_result(result)
 
 
 def _run_chunk(fn: Callable[..., T], rows: list[tuple[object, ...]]) -> list[T]:

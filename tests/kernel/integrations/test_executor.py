@@ -6,12 +6,14 @@ import concurrent.futures
 import os
 import subprocess
 import sys
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
 
 import computemesh
 from computemesh.exceptions import InvalidRequirementError, SerializationError
+from computemesh.kernel.integrations.concurrent import _copy_outcome
 from computemesh.testing import wait_for
 from computemesh.testing.waiting import DEFAULT_TIMEOUT
 
@@ -151,3 +153,17 @@ def test_backend_registered_in_any_order(code):
         "from joblib.parallel import BACKENDS; assert 'mesh' in BACKENDS; import importlib; importlib.reload(joblib)"
     )
     subprocess.run([sys.executable, "-c", f"import sys; {code}; {check}"], check=True, timeout=60)
+
+
+def test_cancel_races_with_result(caplog):
+    class CancelledAfterCheck(concurrent.futures.Future[int]):
+        def cancelled(self):
+            cancelled = super().cancelled()
+            self.cancel()
+            return cancelled
+
+    future = CancelledAfterCheck()
+    future.add_done_callback(computemesh.Executor()._on_done)
+    _copy_outcome(future, Mock())
+    assert concurrent.futures.wait([future], timeout=0).done == {future}
+    assert not [record for record in caplog.records if record.name == "concurrent.futures"]
