@@ -25,10 +25,10 @@ def format_count(count: int, noun: str) -> str:
 def format_size(nbytes: float) -> str:
     """Format a number of bytes with a decimal unit, such as ``16 GB``."""
     for unit in ("B", "kB", "MB", "GB"):
-        if nbytes < 1000:
+        if nbytes < 999.5:  # Larger values round to 1000.
             return f"{nbytes:.3g} {unit}"
         nbytes /= 1000
-    return f"{nbytes:.3g} TB"
+    return f"{nbytes:.3g} TB" if nbytes < 999.5 else f"{nbytes:.0f} TB"
 
 
 def format_timestamp(seconds: float) -> str:

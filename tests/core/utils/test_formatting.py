@@ -1,4 +1,4 @@
-"""Formatting of task attempts."""
+"""Formatting of task attempts and sizes."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from computemesh.kernel.display.reports import parse_executions
-from computemesh.utils.formatting import ATTEMPT_COLUMNS, format_attempt, format_outcome
+from computemesh.utils.formatting import ATTEMPT_COLUMNS, format_attempt, format_outcome, format_size
 
 LOST: dict[str, Any] = {
     "node": "laptop",
@@ -71,3 +71,7 @@ def test_notebook_table_shows_time_lost():
     assert "&lt;desk&gt;" in report._repr_html_()
     assert report._repr_html_().count("<tr>") == 3
     assert repr(parse_executions({**response, "time_lost": 0.0, "attempts": []})) == "fit-1 ran on <desk>"
+
+
+def test_size_has_no_exponent():
+    assert [format_size(size) for size in (999_400_000, 999_600_000, 2e15)] == ["999 MB", "1 GB", "2000 TB"]
