@@ -107,7 +107,9 @@ def evaluate(
             return tuple(evaluate(part, variables, functions) for part in parts)
         case ast.UnaryOp(op=op, operand=inner):
             operand = evaluate(inner, variables, functions)
-            if isinstance(op, ast.USub):
+            if isinstance(op, ast.USub) and operand is not None:
+                if not isinstance(operand, int | float):
+                    raise ExpressionError(f"cannot negate {operand!r}, which is not a number")
                 return -operand
             return None if operand is None else not operand
         case ast.BoolOp(op=op, values=parts):
