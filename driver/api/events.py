@@ -31,7 +31,7 @@ class EventsHandler(ApiHandler):
         if self.get_query_argument("follow", "") == "1":
             await self._stream(records, node)
         else:
-            self.write_json([self._serialize(record) for record in records])
+            self.write_json([serialize_event(record, self.peer.role) for record in records])
 
     def on_connection_close(self) -> None:
         """Stop streaming when the client disconnects."""
@@ -59,19 +59,20 @@ class EventsHandler(ApiHandler):
             while self._streaming:
                 self._wakeup.clear()
                 for record in backlog:
-                    self.write(json.dumps(self._serialize(record)) + "\n")
+                    self.write(json.dumps(serialize_event(record, self.peer.role)) + "\n")
                 backlog.clear()
                 await self.flush()
                 await self._wakeup.wait()
         finally:
             unsubscribe()
 
-    def _serialize(self, record: JournalRecord) -> dict[str, Any]:
-        """Convert a record to JSON data. Only administrators see the ``data`` field, and never its hashes."""
-        event: dict[str, Any] = to_builtins(record)
-        event["data"].pop("digest", None)
-        if record.kind == "token-created":
-            del event["data"]["token"]["digest"]
-        if self.peer.role is not Role.ADMIN:
-            del event["data"]
-        return event
+
+def serialize_event(record: JournalRecord, role: Role) -> dict[str, Any]:
+    """Convert a record to JSON data. Only administrators see the ``data`` field, and never its hashes."""
+    event: dict[str, Any] = to_builtins(record)
+    event["data"].pop("digest", None)
+    if record.kind == "token-created":
+        del event["data"]["token"]["digest"]
+    if role is not Role.ADMIN:
+        del event["data"]
+    return event

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from computemesh.driver.api.base import ADMIN_ROLES, ApiHandler
+from computemesh.driver.api.events import serialize_event
 from computemesh.driver.nodes.processes import ProcessService
 from computemesh.driver.nodes.registry import add_node_details
 from computemesh.driver.nodes.service import NodeService
@@ -45,7 +46,7 @@ class NodeHandler(ApiHandler):
     def get(self, name: str) -> None:
         """Return a node with its packages, metrics history and recent events."""
         enrolled, runtime = self.nodes.get_enrolled(name), self.nodes.registry.runtime(name)
-        events = self.events.newest(MAX_NODE_EVENTS, name)
+        events = [serialize_event(record, self.peer.role) for record in self.events.newest(MAX_NODE_EVENTS, name)]
         self.write_json(add_node_details(self.nodes.describe(name), enrolled, runtime, events))
 
 

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from operator import attrgetter
 from typing import Any, Protocol
 
 from computemesh.driver.nodes.history import SampleHistory
-from computemesh.driver.state.model import EnrolledNode, JournalRecord
+from computemesh.driver.state.model import EnrolledNode
 from computemesh.models.node import ALLOW_ALL_TASKS, HarvestState, Health, NetworkStats, Node, NodeInfo, TaskAllowlist
 from computemesh.placement import scoring
 from computemesh.placement.filters import EligibilityLimits, unschedulable_reasons
@@ -268,10 +268,10 @@ def describe_nodes(
 
 
 def add_node_details(
-    description: dict[str, Any], enrolled: EnrolledNode, runtime: NodeRuntime, events: Iterable[JournalRecord]
+    description: dict[str, Any], enrolled: EnrolledNode, runtime: NodeRuntime, events: list[dict[str, Any]]
 ) -> dict[str, Any]:
     """Add packages, metrics history and events to a result of `describe_nodes`."""
     description["info"]["packages"] = to_builtins(enrolled.info.packages) if enrolled.info else None
     description["history"] = [point._asdict() for point in runtime.history.points()]
-    description["events"] = [to_builtins(record) for record in events]
+    description["events"] = events
     return description

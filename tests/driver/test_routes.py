@@ -2,10 +2,15 @@
 
 import datetime
 import inspect
+from unittest.mock import Mock
+
+import pytest
 
 from computemesh.driver.api.base import ApiHandler
+from computemesh.driver.api.nodes import NodeHandler
 from computemesh.driver.app import ListenConfig, create_driver
 from computemesh.driver.routes import create_api_application
+from computemesh.security.certificates import Role
 
 
 async def test_routes(tmp_path):
@@ -23,3 +28,14 @@ async def test_routes(tmp_path):
             anonymous.add(handler.__name__)
     assert anonymous == {"EnrollHandler", "OutdatedEnrollHandler", "InstallScriptHandler", "WheelHandler"}
     await driver.stop()
+
+
+@pytest.mark.parametrize(("role", "data"), [(Role.USER, None), (Role.ADMIN, {"address": "10.0.0.1"})])
+async def test_node_event_data_needs_admin(tmp_path, role, data):
+    driver = create_driver(ListenConfig(tmp_path, "127.0.0.1", 8790, 8791), datetime.datetime.now(datetime.UTC))
+    driver.events.record("node-enrolled", "", "desk", address="10.0.0.1", digest="secret")
+    handler = Mock(nodes=driver.nodes, events=driver.events, peer=Mock(role=role))
+    NodeHandler.get(handler, "desk")
+    await driver.stop()
+    [event] = handler.write_json.call_args.args[0]["events"]
+    assert event.get("data") == data
