@@ -6,6 +6,7 @@ Magic packets do not cross subnets, so online nodes on the target's subnet relay
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import datetime as dt
 import ipaddress
 import logging
@@ -122,8 +123,9 @@ def find_relays(interface: NetworkInterface, nodes: Iterable[Node]) -> list[str]
     for node in nodes:
         if node.health is Health.ALIVE and node.worker:
             host, _ = parse_address(node.worker.removeprefix("tls://"))
-            if ":" not in host and ipaddress.ip_address(host) in network:  # skips IPv6 addresses
-                relays.append(node.name)
+            with contextlib.suppress(ipaddress.AddressValueError):  # skips host names and IPv6 addresses
+                if ipaddress.IPv4Address(host) in network:
+                    relays.append(node.name)
     return relays[:MAX_RELAYS]
 
 

@@ -120,3 +120,7 @@ def test_magic_packet():
     assert packet[6:] == bytes.fromhex("525400123456") * 16
     with pytest.raises(ValueError, match="Invalid MAC address"):
         magic_packet("52:54:00")
+
+
+def test_relay_with_host_name_is_skipped():
+    assert find_relays(INTERFACE, [Node(NodeInfo("desk"), worker="tls://desk.example:4000")]) == []
