@@ -59,7 +59,8 @@ class MigrationSupport:
 def run(sandbox: Sandbox, refresh: bool = False) -> MigrationSupport:
     """Test migration for tasks in `sandbox`, and raise `MigrationError` if it does not work.
 
-    The outcome is cached until the machine or the migration service restarts. `refresh` ignores the cache.
+    The outcome is cached until the machine or the migration service restarts, or ``agent.task-limits`` changes.
+    `refresh` ignores the cache.
     """
     if reason := _find_missing_prerequisite():
         raise MigrationError(reason)
@@ -67,7 +68,8 @@ def run(sandbox: Sandbox, refresh: bool = False) -> MigrationSupport:
         raise MigrationError(
             "migration requires the sandbox, which is disabled by computemesh.agent.sandbox. Set it to auto"
         )
-    cache_key = [boot_id(), socket_path().stat().st_mtime_ns, str(sandbox.layer)]
+    limits = [config.get(f"agent.task-limits.{name}") for name in ("read", "write", "disk", "open-files", "processes")]
+    cache_key = [boot_id(), socket_path().stat().st_mtime_ns, str(sandbox.layer), str(limits)]
     cache_path = (private_directory() or get_install_directory().parent) / "migration-self-test.json"
     with log_and_suppress(OSError, ValueError, KeyError, TypeError):  # The cache is missing or has another format.
         cached = json.loads(cache_path.read_text("utf-8"))

@@ -11,6 +11,7 @@ from dataclasses import replace
 from pathlib import Path
 from random import Random
 
+import dask
 import pytest
 
 from computemesh.node_agent.executors.process.channel import create_channel_files
@@ -169,7 +170,7 @@ def test_gpu_compatibility(tmp_path: Path) -> None:
 
 
 def test_self_test_result_is_cached(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    outcomes: list[MigrationSupport | str] = ["no sockets", MigrationSupport("4.2.1", 65519, 0.1, 0.1), "not reached"]
+    outcomes: list[MigrationSupport | str] = ["no sockets", MigrationSupport("4.2.1", 65519, 0.1, 0.1), "nested"]
 
     def probe(_sandbox: Sandbox) -> MigrationSupport:
         if isinstance(outcome := outcomes.pop(0), str):
@@ -191,6 +192,11 @@ def test_self_test_result_is_cached(tmp_path: Path, monkeypatch: pytest.MonkeyPa
                 self_test.run(sandbox, refresh)
         else:
             assert self_test.run(sandbox, refresh) == self_test.run(sandbox)
+    with (
+        dask.config.set({"computemesh.agent.task-limits.read": ["/data"]}),
+        pytest.raises(MigrationError, match=r"nested$"),
+    ):
+        self_test.run(sandbox)
 
 
 def test_restore_gpu_state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
