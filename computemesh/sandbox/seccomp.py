@@ -40,7 +40,16 @@ DENIED_SOCKET_FAMILIES = tuple(
 _TERMINAL_INJECTION_IOCTLS = (0x5412, 0x541C)
 """TIOCSTI and TIOCLINUX, which inject input into a terminal."""
 
-_MODE_ARGUMENT = {"chmod": 1, "fchmod": 1, "fchmodat": 2, "fchmodat2": 2, "creat": 1, "mknod": 1, "mknodat": 2}
+_FCHMODAT2 = 452  # Older libseccomp versions do not know the name.
+_MODE_ARGUMENT: dict[str | int, int] = {
+    "chmod": 1,
+    "fchmod": 1,
+    "fchmodat": 2,
+    _FCHMODAT2: 2,
+    "creat": 1,
+    "mknod": 1,
+    "mknodat": 2,
+}
 _CREATE_MODE_ARGUMENT = {"open": 2, "openat": 3}
 """Index of the mode argument. For the open calls, the mode applies only if the preceding flags create a file."""
 
@@ -52,7 +61,7 @@ _UNCHECKED_BY_LANDLOCK = (
     "shmat", "shmctl", "msgsnd", "msgrcv", "msgctl", "semop", "semtimedop", "semctl",
 )  # fmt: skip
 """Calls that affect the same user's files and processes, and that some or all Landlock versions allow."""
-_UNCHECKED_SYSCALL_NUMBERS = (452, 463, 466, 469)
+_UNCHECKED_SYSCALL_NUMBERS = (_FCHMODAT2, 463, 466, 469)
 """fchmodat2, setxattrat, removexattrat and file_setattr. Older libseccomp versions do not know these names."""
 _SET_SIGNAL_OWNER = {"fcntl": (8, 15), "fcntl64": (8, 15), "ioctl": (0x8901, 0x8902)}
 """F_SETOWN, F_SETOWN_EX, FIOSETOWN and SIOCSPGRP, which direct SIGIO to any process."""
@@ -175,8 +184,8 @@ def _default_rules() -> Iterator[tuple[ctypes.CDLL, int]]:
         for request in _TERMINAL_INJECTION_IOCTLS:
             _add_rule(seccomp, rules, "ioctl", errno.EPERM, _int_equals(1, request))
         # A setuid file would give the sandbox user's permissions to any account that runs it outside the sandbox.
-        for name, index in _MODE_ARGUMENT.items():
-            _add_rule(seccomp, rules, name, errno.EPERM, _has_bit(index, stat.S_ISUID))
+        for call, index in _MODE_ARGUMENT.items():
+            _add_rule(seccomp, rules, call, errno.EPERM, _has_bit(index, stat.S_ISUID))
         for name, index in _CREATE_MODE_ARGUMENT.items():
             for create_flag in (os.O_CREAT, os.O_TMPFILE):
                 _add_rule(
