@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import threading
+from unittest.mock import Mock
 
 import pytest
+from click.testing import CliRunner
 
 from computemesh.driver.cli import drain
 from computemesh.exceptions import DriverUnreachableError, RequestRejectedError
@@ -41,3 +43,14 @@ def test_action_error_is_raised():
 def test_format_progress():
     progress = {"running": 1, "unreplicated": 12, "bytes": 2_500_000}
     assert drain.format_progress(progress) == "1 task to finish or migrate, 12 results (2.5 MB) to copy"
+
+
+def test_uncopied_results_are_reported(monkeypatch):
+    client = Mock()
+    client.get.return_value = client.post.return_value = {"running": 0, "unreplicated": 3, "bytes": 24, "empty": False}
+    for name in ("connect", "connect_as_admin"):
+        monkeypatch.setattr(drain, name, lambda _home: client)
+    result = CliRunner().invoke(drain.drain, ["desk"])
+    assert isinstance(result.exception, RequestRejectedError)
+    assert "no other node could store 3 of its results" in str(result.exception)
+    assert "is empty" not in result.output
