@@ -13,6 +13,7 @@ properties:
           Level of the ComputeMesh loggers in the driver, the scheduler, the agent and the worker. `--log-level`
           overrides it. Dask's loggers are configured separately, with `distributed.logging`.
         enum: [debug, info, warning, error]
+        x-ignore-case: true
       driver:
         description: Settings of the driver, read by `mesh up`.
         type: object
@@ -346,6 +347,7 @@ properties:
               Directory shared by all nodes, or an fsspec URL such as `s3://bucket/path`. If empty, a checkpoint is
               stored on the task's node and on one other node.
             type: [string, "null"]
+            format: fsspec-url
           quota:
             description: >-
               Disk space per node for checkpoints, including replicas. It counts toward `agent.task-limits.disk`.

@@ -36,6 +36,7 @@ _FORMATS = {
     "absolute-path": "an absolute path",
     "bytes": "a size such as '100 MB'",
     "duration": "a duration such as '2 s'",
+    "fsspec-url": "a directory, or a URL with an fsspec protocol such as 's3://bucket/path'",
     "x-display": "an X display such as ':0'",
 }
 _BOUNDS = {
@@ -202,6 +203,8 @@ def _suggest_key(name: str, properties: Schema) -> str:
 def _find_violation(value: object, schema: Schema) -> str | None:
     """Return a description of the valid values if `value` is invalid. Nested values are not checked."""
     if "enum" in schema:
+        if schema.get("x-ignore-case") and isinstance(value, str):
+            value = value.lower()
         valid = any(isinstance(value, type(choice)) and value == choice for choice in schema["enum"])
         return None if valid else "one of " + ", ".join(repr(name) for name in schema["enum"] if name is not False)
     types = [schema["type"]] if isinstance(schema["type"], str) else schema["type"]
@@ -228,12 +231,19 @@ def _find_violation(value: object, schema: Schema) -> str | None:
 
 def _parse_format(value: object, value_format: str) -> object:
     match value_format, value:
+        case "duration", str(text) if not re.search(r"\d", text):  # "minutes" would mean one minute.
+            raise ValueError(text)
         case "duration", _:
             return parse_duration(value)
         case "bytes", _:
             return _parse_bytes(value)
         case "absolute-path", str(path) if not (Path(path).is_absolute() or PurePosixPath(path).is_absolute()):
             raise ValueError(path)
+        case "fsspec-url", str(url) if protocols := re.findall(r"(?:^|::)([\w+.-]{2,})://", url):
+            import fsspec
+
+            if not set(protocols) <= {*fsspec.available_protocols(), *fsspec.registry}:
+                raise ValueError(url)
         case "x-display", str(display) if ":" not in display:
             raise ValueError(display)
     return value

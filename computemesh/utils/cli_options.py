@@ -25,7 +25,7 @@ def home_option(help_text: str) -> Callable[[CommandT], CommandT]:
 
 def log_level_arguments() -> list[str]:
     """Return the arguments that pass ``--log-level`` on to a service, which does not inherit the environment."""
-    level = os.environ.get(LOG_LEVEL_VARIABLE, "")
+    level = os.environ.get(LOG_LEVEL_VARIABLE, "").lower()
     return ["--log-level", level] if level in LOG_LEVELS else []
 
 

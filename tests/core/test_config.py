@@ -105,6 +105,8 @@ def test_every_key_is_described_and_checked(key):
         ("driver.heartbeat-interval", "0 s", "greater than 0 s"),
         ("driver.heartbeat-interval", "nan", "a duration such as"),
         ("driver.heartbeat-interval", "''", "a duration such as"),
+        ("driver.heartbeat-interval", "minutes", "a duration such as"),
+        ("checkpoints.url", "'foo://x'", "an fsspec protocol"),
         ("driver.certificate-lifetime", "9999999 days", "at most 100 years"),
         ("driver.dead-after", "-1", "at least 1"),
         ("driver.dead-after", "2", "suspected-after is 3, but must be at most computemesh.driver.dead-after (2)"),
@@ -137,7 +139,14 @@ def test_invalid_setting(source, key, text, message):
 
 
 @pytest.mark.parametrize(
-    "text", ["agent: {sandbox: off}", "driver: {port: 0, scheduler-port: 0}", "notebook: {progress-after: -1}"]
+    "text",
+    [
+        "agent: {sandbox: off}",
+        "driver: {port: 0, scheduler-port: 0}",
+        "notebook: {progress-after: -1}",
+        "log-level: DEBUG",
+        "checkpoints: {url: 'simplecache::s3://bucket/path'}",
+    ],
 )
 def test_valid_setting(text):
     with from_yaml(text):
