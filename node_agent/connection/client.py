@@ -71,6 +71,8 @@ class DriverWebSocket:
         self._acknowledged = asyncio.Event()
         self._welcomed = asyncio.Event()
         self._running = False
+        self.leaving = False
+        """Whether `leave` was called, so that a disconnect is expected."""
         self.unschedulable_reasons: tuple[str, ...] = ()
         """Why the driver assigns no tasks to this node, as of the last acknowledgment."""
 
@@ -187,6 +189,7 @@ class DriverWebSocket:
 
     async def leave(self, reason: str, permanent: bool = False) -> None:
         """Announce that this node leaves, and wait up to `LEAVE_TIMEOUT` for the driver to close the connection."""
+        self.leaving = True
         if not self._running:
             return
         with contextlib.suppress(TimeoutError):

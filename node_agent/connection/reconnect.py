@@ -55,7 +55,7 @@ class Reconnector:
         return first
 
     async def run(self) -> None:
-        """Connect and reconnect until cancelled.
+        """Connect and reconnect until cancelled, or until the node leaves.
 
         Raises
         ------
@@ -78,6 +78,8 @@ class Reconnector:
                 self._backoff.reset()
                 last_connected = time.monotonic()
             self.connected = False
+            if self._connection.leaving:
+                return
             if time.monotonic() - last_connected > REDISCOVERY_DELAY and await self._rediscover():
                 continue
             # At startup this is a setup error. Later it may be a captive portal, so retry.
