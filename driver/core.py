@@ -69,7 +69,7 @@ class Driver:
 
     async def start(self) -> None:
         """Start the scheduler process and the background tasks."""
-        text = f"The driver started, version {self.versions.computemesh}, term {self.events.term}"
+        text = f"The driver started, version {self.versions.computemesh}, start number {self.events.term}"
         self.events.record("driver-started", text)
         self.policy.reload()
         logger.info("Scheduler sandbox: %s", self.scheduler.settings.sandbox)

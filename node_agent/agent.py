@@ -265,7 +265,7 @@ class Agent:
             "connected": self.session.reconnector.connected,
             "tasks": self.supervisor.running_tasks,
             "pid": os.getpid(),
-            "migration_unavailable": expects_migration and not self.migration.manager.address,
+            "migration_policy_unmet": expects_migration and not self.migration.manager.address,
         }
 
 

@@ -225,9 +225,10 @@ class AuthService:
     def _record_certificate(
         self, signed: SignedCertificate, role: Role, name: str, context: str, delegated_to: str = ""
     ) -> None:
+        subject = f"the {role}" if name == role else f"{role} {name}"
         self._record(
             "certificate-issued",
-            f"Issued a certificate to {role} {name} {context}",
+            f"Issued a certificate to {subject} {context}",
             name if role is Role.NODE else "",
             serial=str(signed.serial), role=role, name=name, expires=signed.expires, delegated=bool(delegated_to),
             delegated_to=delegated_to, digest=signed.digest,

@@ -121,11 +121,12 @@ def show_node(node: Mapping[str, Any]) -> None:
         "worker": node["worker"] or "none",
         "machine": f"{info['hostname']}, {info['system'] or info['os']}, {info['architecture']}, "
         f"Python {info['python']}" + (f", in a container ({info['container']})" if info["container"] else ""),
-        "resources": f"{info['cores']:g} cores ({info['cpu_model']}), {format_size(info['ram'])} RAM, GPUs: {gpus}",
+        "resources": f"{info['cores']:g} cores ({info['cpu_model']}), "
+        f"{format_size(info['ram'])} RAM offered to the mesh, GPUs: {gpus}",
         "core speed": f"{info['core_speed']:.2f} million iterations/s",
         "site, pools": f"{info['site'] or '-'}, {', '.join(info['pools']) or '-'}",
         "load": f"{sample.get('cpu', 0):.0f} % CPU, {sample.get('cpu_mesh', 0):.0f} % used by the mesh, "
-        f"{format_size(sample.get('ram_free', 0))} RAM free",
+        f"{format_size(sample.get('ram_free', 0))} RAM free on the machine",
         "battery": "none" if sample.get("battery") is None else f"{sample['battery']:.0f} %",
         "last input": "unknown" if sample.get("input_age") is None else f"{sample['input_age']:.0f} s ago",
         "network": f"{node['network']['round_trip'] * 1000:.1f} ms, {node['network']['throughput'] / 1e6:.0f} Mbit/s",
@@ -159,8 +160,12 @@ def format_event(event: Mapping[str, Any]) -> str:
 
 def show_tokens(tokens: Iterable[Mapping[str, Any]]) -> None:
     """Print the tokens that are still valid."""
+    valid = [token for token in tokens if token["uses"] > 0 and token["expires"] > time.time()]
+    if not valid:
+        _create_console().print("There are no valid tokens. Run `mesh token create` to create one.")
+        return
     table = _create_table("ID", "ROLE", "NAME", "USES LEFT", "EXPIRES", "FROM", "POOLS")
-    for token in (token for token in tokens if token["uses"] > 0 and token["expires"] > time.time()):
+    for token in valid:
         table.add_row(
             token["identifier"],
             token["role"],

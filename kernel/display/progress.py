@@ -87,8 +87,8 @@ def format_bars(progress: Progress) -> list[str]:
 
 
 def format_summary(total: int, seconds: float, per_node: Mapping[str, int]) -> str:
-    """Format the final line, such as ``8 runs in 4.2 s: desktop 3, server 5``."""
-    nodes = ", ".join(f"{node} {count}" for node, count in sorted(per_node.items()))
+    """Format the final line, such as ``8 runs in 4.2 s: 3 on desktop, 5 on server``."""
+    nodes = ", ".join(f"{count} on {node}" for node, count in sorted(per_node.items()))
     if total == 1:
         return f"ran on {next(iter(per_node), 'a node')} in {format_elapsed(seconds)}"
     return f"{total} runs in {format_elapsed(seconds)}: {nodes}"

@@ -382,7 +382,7 @@ class Placement:
             scores = "  ".join(
                 f"{name} {candidate.scores[name]:.2f}" for name in SCORE_COMPONENTS if name in candidate.scores
             )
-            lines.append(f"{mark} {candidate.node:<{width}}  {candidate.weighted_score:.2f}   {scores}")
+            lines.append(f"{mark} {candidate.node:<{width}}  weighted score {candidate.weighted_score:.2f}   {scores}")
         lines += [f"  {node}: {'; '.join(reasons)}" for node, reasons in self.excluded.items()]
         return "\n".join(lines)
 

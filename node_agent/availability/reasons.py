@@ -152,7 +152,7 @@ def _describe_cause(
             return Reason(
                 f"the owner's programs use {sample.cpu_owner:.0f} % of the CPU "
                 f"(limit {policy.owner_cpu_threshold:g} %)",
-                condition=f"below {policy.owner_cpu_threshold * LOAD_CLEAR_FACTOR:.0f} %",
+                condition=f"when their CPU usage is below {policy.owner_cpu_threshold * LOAD_CLEAR_FACTOR:.0f} %",
             )
         case Cause.BATTERY:
             charge = f" at {sample.battery:.0f} %" if sample.battery is not None else ""

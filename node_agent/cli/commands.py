@@ -121,7 +121,7 @@ def status(as_json: bool, home: Path | None) -> None:
     click.echo(f"{reply['name']}, {connection} the driver at {reply['driver']}, {tasks}. {reply['message']}")
     if reply["policy_error"]:
         click.secho(f"The policy file is invalid. Using the last valid policy. {reply['policy_error']}", fg="yellow")
-    if reply.get("migration_unavailable"):
+    if reply.get("migration_policy_unmet"):
         click.secho(
             "The policy requests migratable tasks, but migration is unavailable. Run `mesh doctor` for details.",
             fg="yellow",

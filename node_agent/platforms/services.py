@@ -60,9 +60,13 @@ def install(service: ServiceConfig, definition: ServiceDefinition, execute: Comm
         code, output = execute(command)
         if code:
             uninstall(definition, execute)
-            raise ConfigurationError(
-                f"`{' '.join(command)}` failed, so the service was not installed: {output or f'exit code {code}'}"
-            )
+            message = f"`{' '.join(command)}` failed, so the service was not installed: {output or f'exit code {code}'}"
+            if "--user" in command and " bus" in output:
+                message += (
+                    "\nA per-user service needs a systemd user session. Log in directly instead of with su or sudo, "
+                    "or run `sudo mesh service install --system`. Without systemd, run `mesh join` in a terminal."
+                )
+            raise ConfigurationError(message)
 
 
 def uninstall(definition: ServiceDefinition, execute: CommandRunner = run_command) -> bool:

@@ -256,7 +256,7 @@ def test_explain_conditions():
     machine.advance(2, cpu=80.0)
     assert machine.explain().endswith(
         ": the owner's programs use 80 % of the CPU (limit 30 %), and on battery at 50 %; "
-        "available again below 21 % and when plugged in or charged to 65 %."
+        "available again when their CPU usage is below 21 % and when plugged in or charged to 65 %."
     )
     busy = available_machine()
     busy.update(activity="a call is active")
