@@ -102,7 +102,7 @@ class AgentService:
         return Welcome(
             scheduler=scheduler_address,
             heartbeat_interval=self.nodes.heartbeat.interval,
-            allowlist=self.events.state.allowlist(),
+            allowlist=self.events.state.allowlist(),  # the valid certificates
             rules=self.get_policy_rules(),
         )
 

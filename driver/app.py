@@ -105,7 +105,7 @@ def lock_home(home: Path) -> Iterator[None]:
 def create_driver(listen: ListenConfig, now: datetime.datetime) -> Driver:
     """Create a driver without starting it. The first call for a home creates the journal, CA and identities."""
     home, directory = listen.home, listen.home / "driver"
-    sandbox = choose_sandbox(
+    sandbox = choose_sandbox(  # a layer is a kind of sandbox, such as bubblewrap
         configured_layer("driver.sandbox"), home, [listen.dashboard.key] if listen.dashboard else []
     )
     journal = open_journal(home)
@@ -162,6 +162,7 @@ async def serve(listen: ListenConfig, ready: Callable[[Driver], None], stop: asy
             servers[1].add_sockets(dashboard_sockets)
         await driver.start()
         try:
+            # The pin is the fingerprint of the CA's public key.
             async with _announce_if_enabled(listen, driver.auth.settings.authority.pin):
                 started = asyncio.create_task(driver.scheduler.supervisor.started.wait())
                 stopped = asyncio.create_task(stop.wait())
@@ -228,7 +229,7 @@ def _ensure_socket_directory(directory: Path) -> Path:
     """Return the directory for the scheduler's Unix sockets.
 
     It is a temporary directory, because socket paths are limited to about 100 bytes. A symlink in `directory` lets the
-    next driver find an orphaned scheduler.
+    next driver find a scheduler that outlived this driver.
     """
     link = directory / "sockets"
     with contextlib.suppress(OSError):

@@ -69,6 +69,7 @@ class Driver:
 
     async def start(self) -> None:
         """Start the scheduler process and the background tasks."""
+        # The term is a number that increases with each driver start.
         text = f"The driver started, version {self.versions.computemesh}, start number {self.events.term}"
         self.events.record("driver-started", text)
         self.policy.reload()

@@ -1,4 +1,8 @@
-"""The scheduler plugin, which routes Dask's events and node updates to the subsystems."""
+"""The scheduler plugin, which routes Dask's events and node updates to the subsystems.
+
+`subsystems` builds the components. `placement.constraints` defines constrained tasks and allowlists, and
+`recovery.attempts` defines duplicates.
+"""
 
 from __future__ import annotations
 

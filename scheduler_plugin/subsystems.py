@@ -1,6 +1,7 @@
 """The subsystems of the plugin. Each one builds a group of components and connects them.
 
 A subsystem depends only on those that precede it in this module. Notifications in the opposite direction use a `Hook`.
+`PlacementPolicy` defines `withheld` and `reserved` workers, and `recovery.attempts` defines duplicates.
 """
 
 from __future__ import annotations

@@ -36,7 +36,7 @@ class ClientUsers:
     def __init__(self) -> None:
         self._peers: dict[str, Peer] = {}
         self.get_submitter: Callable[[TaskState], str] = lambda ts: ""
-        """Fallback for tasks that no client wants, such as those of a detached job."""
+        """Fallback for tasks that no client wants, such as those of a job kept with `mesh.keep`."""
 
     def register(self, client: str, peer: Peer, scheduler: Scheduler) -> None:
         """Associate a new client with the peer that opened its connection."""

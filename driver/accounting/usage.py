@@ -5,8 +5,6 @@ Durations come from the agent's monotonic clock. The wall clock only selects the
 Each sample counts exactly once. An agent retains its samples until the driver confirms that they are on disk, and
 resends them after a reconnect. A sample is identified by its sequence number and by the agent's *incarnation*, a number
 that increases with each agent start.
-
-An agent's *incarnation* is a number that increases each time the agent starts.
 """
 
 from __future__ import annotations

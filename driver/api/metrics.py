@@ -51,6 +51,7 @@ class ClusterCollector(Collector):
     def collect(self) -> Iterator[Metric]:
         """Yield all metrics."""
         online = [node for node in self._nodes if node.health is not Health.DEAD]
+        # `harvest` is the node's sharing state (see `HarvestState`).
         available = [node.info for node in online if node.harvest is HarvestState.AVAILABLE and node.worker]
         yield _count_nodes(self._nodes, "health", Health)
         yield _count_nodes(online, "harvest", HarvestState)

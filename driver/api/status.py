@@ -23,12 +23,12 @@ class StatusHandler(ApiHandler):
     def get(self) -> None:
         """Return the `DriverStatus`, which tells clients how to reach and verify the scheduler."""
         status = DriverStatus(
-            self.auth.settings.authority.pin,
+            self.auth.settings.authority.pin,  # the CA's fingerprint
             self.scheduler.get_address(self.requested_host),
             self.versions,
             self.scheduler.started_at,
             self.scheduler.start_count,
-            self.scheduler.settings.sandbox.layer,
+            self.scheduler.settings.sandbox.layer,  # the kind of sandbox
             tuple(self.events.state.allowlist(Role.SCHEDULER).valid),
         )
         self.write_json(to_builtins(status))
@@ -43,6 +43,7 @@ class ClusterSummaryHandler(ApiHandler):
     async def get(self) -> None:
         """Return the number of available nodes and of the caller's running tasks."""
         alive = (node for node in self.nodes.get_all() if node.health is Health.ALIVE and node.worker)
+        # `harvest` is the node's sharing state (see `HarvestState`).
         available = sum(node.harvest is HarvestState.AVAILABLE for node in alive)
         self.write_json({"available": available, **await self.scheduler.request("running-for", user=self.peer.name)})
 

@@ -52,7 +52,7 @@ class TaskDetailsHandler(SchedulerProxyHandler):
 
     async def post(self, kind: str) -> None:
         """Return the details of a task or stage, or the titles of the caller's jobs."""
-        method = "task-details" if kind == "task" else kind
+        method = "task-details" if kind == "task" else kind  # A stage is the part of a job in one Dask task group.
         details = await self.scheduler.request(method, self.get_string_field("name"), user=self.user)
         if details.get("running"):
             (details["running"],) = with_resource_usage([details["running"]], self.processes.watch)

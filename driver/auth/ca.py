@@ -45,7 +45,7 @@ class SignedCertificate:
 
     @property
     def digest(self) -> str:
-        """The certificate's entry in the allowlist."""
+        """The certificate's entry in the allowlist, which lists the issued and unrevoked certificates."""
         return certificate_digest(self.certificate)
 
 

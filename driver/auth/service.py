@@ -1,4 +1,7 @@
-"""Issues, validates and revokes certificates and tokens."""
+"""Issues, validates and revokes certificates and tokens.
+
+The *allowlist* lists the issued and unrevoked certificates. A *delegated* certificate lets a task act as its user.
+"""
 
 from __future__ import annotations
 

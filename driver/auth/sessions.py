@@ -16,7 +16,7 @@ SESSION_LIFETIME = 12 * 3600.0
 
 
 class SessionStore:
-    """Creates and validates sessions. Only hashes of cookies and login secrets are stored.
+    """Creates and validates sessions of peers (signed-in users). Only hashes of cookies and login secrets are stored.
 
     Parameters
     ----------

@@ -231,7 +231,7 @@ def _print_welcome(driver: Driver, home: Path) -> None:
     from computemesh.sandbox.scheduler import ISOLATING_LAYERS
 
     sandbox = driver.scheduler.settings.sandbox
-    if sandbox.layer not in ISOLATING_LAYERS:
+    if sandbox.layer not in ISOLATING_LAYERS:  # the layer is the kind of sandbox
         click.secho(
             f"Warning: no sandbox hides this machine's files from the scheduler ({sandbox.reason}). Treat every user "
             "of this mesh as able to read its CA key. Before you add users, run the driver on Linux with bubblewrap "

@@ -44,6 +44,7 @@ def show_nodes(nodes: Iterable[Mapping[str, Any]]) -> None:
         table.add_row(
             info["name"],
             Text(node["health"], _HEALTH_STYLE[node["health"]]),
+            # `harvest` is the node's sharing state (see `HarvestState`).
             "-" if node["health"] == "dead" else "cordoned" if node["cordoned"] else node["harvest"],
             f"{info['cores']:g}",
             format_size(info["ram"]),

@@ -62,7 +62,7 @@ def build_row(node: Node, limits: EligibilityLimits, running: int | None, previo
         site=info.site,
         pools=info.pools,
         health=node.health,
-        harvest=node.harvest,
+        harvest=node.harvest,  # the sharing state
         cordoned=node.cordoned,
         draining=node.draining,
         worker=bool(node.worker),
@@ -142,7 +142,9 @@ class Feed:
         self,
         get_nodes: Callable[[], Sequence[Node]],
         limits: EligibilityLimits,
+        # Takes a method name, its argument and a timeout in seconds.
         query_scheduler: Callable[[str, str, float], Awaitable[dict[str, Any]]],
+        # A topic is optional data that clients subscribe to by name (see `topics`).
         build_topic: Callable[[str], Awaitable[dict[str, Any]]],
     ) -> None:
         self._get_nodes, self._query_scheduler, self._build_topic = get_nodes, query_scheduler, build_topic

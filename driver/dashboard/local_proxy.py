@@ -43,7 +43,7 @@ LOGIN_HINT = "open the address that `mesh ui` printed, or start it again"
 
 
 class FeedProxy(DashboardSocket, JsonHandler):
-    """WebSocket that forwards the driver's feed."""
+    """WebSocket that forwards the driver's feed, the stream of live dashboard updates."""
 
     def initialize(self, upstream: FeedClient, sessions: SessionStore) -> None:  # type: ignore[override]
         """Store the route's arguments."""

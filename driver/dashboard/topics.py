@@ -136,7 +136,7 @@ def build_node_page(
         "gpus": [gpu["name"] for gpu in info["gpus"]],
         "site": info["site"],
         "pools": info["pools"],
-        "state": node["harvest"],
+        "state": node["harvest"],  # the sharing state (see `HarvestState`)
         "message": node["harvest_reason"],
         "unschedulable_reasons": node["unschedulable_reasons"],
         "score": node["score"],

@@ -15,10 +15,10 @@ class HistoryPoint(NamedTuple):
 
     time: float
     sequence: int
-    seconds: float
-    available: bool
+    seconds: float  # length of the sampled interval
+    available: bool  # whether the mesh could use the node
     cpu: float
-    cpu_mesh: float
+    cpu_mesh: float  # the mesh's part of `cpu`, in percent of all CPUs
     gpu: float | None
     """Load of the busiest GPU in percent."""
     ram_free: float

@@ -12,7 +12,7 @@ from computemesh.protocol.codec import to_builtins
 
 
 class AdminPolicy:
-    """The current contents of the policy file. `record` writes an event to the journal."""
+    """The current contents of the policy file. ``record(kind, text)`` writes an event to the journal."""
 
     def __init__(self, file: Path, record: Callable[[str, str], object]) -> None:
         self._file, self._record = file, record

@@ -115,6 +115,7 @@ def summarize_pools(rules: Iterable[PoolRule], nodes: Iterable[Node]) -> list[di
         available = [
             node
             for node in members
+            # `harvest` is the node's sharing state (see `HarvestState`).
             if node.harvest is HarvestState.AVAILABLE and node.health is Health.ALIVE and node.worker
         ]
         rows.append(

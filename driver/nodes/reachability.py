@@ -34,7 +34,10 @@ async def probe_worker(identity: Identity, address: str, timeout: float = PROBE_
 async def probe_until_reachable(
     probe: Callable[[], Awaitable[str]], on_result: Callable[[str], bool], interval: float = RETRY_INTERVAL
 ) -> None:
-    """Repeat `probe` every `interval` seconds, until it succeeds or `on_result` returns False."""
+    """Repeat `probe` every `interval` seconds, until it succeeds or `on_result` returns False.
+
+    `probe` returns an error message, which is empty on success. `on_result` receives that message.
+    """
     while True:
         error = await probe()
         if not on_result(error) or not error:

@@ -59,9 +59,9 @@ class NodeRuntime:
     connected: bool = False
     last_heartbeat: float = float("-inf")
     health: Health = Health.DEAD
-    harvest: HarvestState = HarvestState.BLOCKED_BY_POLICY
+    harvest: HarvestState = HarvestState.BLOCKED_BY_POLICY  # whether the mesh may use the node's idle capacity
     harvest_reason: str = ""
-    task_allowlist: TaskAllowlist = ALLOW_ALL_TASKS
+    task_allowlist: TaskAllowlist = ALLOW_ALL_TASKS  # the tasks that the owner accepts
     network: NetworkStats = field(default_factory=NetworkStats)
     worker: str = ""
     """Worker address reported by the agent."""

@@ -151,7 +151,7 @@ class WakeOnLan:
         self,
         get_nodes: Callable[[], Iterable[Node]],
         send_to_agent: Callable[[str, Message], bool],
-        query_scheduler: Callable[[str], Awaitable[dict[str, Any]]],
+        query_scheduler: Callable[[str], Awaitable[dict[str, Any]]],  # see `SchedulerSupervisor.request`
         # Takes an event's kind, text and node name.
         record: Callable[[str, str, str], object],
     ) -> None:

@@ -28,7 +28,7 @@ class WorkerTracker:
         if name not in self._events.state.nodes:
             return
         runtime = self._nodes.registry.runtime(name)
-        runtime.speed = update.speed or runtime.speed
+        runtime.speed = update.speed or runtime.speed  # ratio of observed to benchmarked speed
         if address == runtime.registered_worker:
             return
         runtime.registered_worker = address

@@ -77,7 +77,7 @@ class MigrationRelay:
             transfer_id=request.transfer_id,
             name=request.name,
             destination=address,
-            post_copy=request.post_copy,
+            post_copy=request.post_copy,  # whether the task may resume before all its memory has arrived
             snapshots=request.snapshots,
         )
 

@@ -93,7 +93,7 @@ class SchedulerSupervisor:
         on_worker: Callable[[WorkerUpdate], None],
         on_started: Callable[[SchedulerStarted], None],
         on_died: Callable[[str], None],
-        on_delegate: Callable[[DelegateRequest], DelegateResponse],
+        on_delegate: Callable[[DelegateRequest], DelegateResponse],  # issues a user certificate to a task
     ) -> None:
         self._settings = settings
         self._on_event, self._on_worker = on_event, on_worker
@@ -210,7 +210,7 @@ class SchedulerSupervisor:
         if not process.running:
             await process.stop(grace=0)
             return
-        if process.state.layer is not self._settings.sandbox.layer:
+        if process.state.layer is not self._settings.sandbox.layer:  # the layer is the kind of sandbox
             logger.warning("Stopping the previous driver's scheduler: its sandbox is %s", process.state.layer)
             process.kill()
         self.update_identity()

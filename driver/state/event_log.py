@@ -1,4 +1,4 @@
-"""The single write path to the cluster state."""
+"""The single write path to the cluster state, which is rebuilt at startup from the journal (a durable log)."""
 
 from __future__ import annotations
 

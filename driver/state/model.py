@@ -102,7 +102,7 @@ class EnrolledNode:
     """The latest inventory from the agent. None until the agent first connects."""
     cordoned: bool = False
     draining: bool = False
-    reliability: Reliability = field(default_factory=Reliability)
+    reliability: Reliability = field(default_factory=Reliability)  # decaying counts of clean exits and failures
     reliability_updated_at: float = 0.0
 
 

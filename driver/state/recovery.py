@@ -132,7 +132,7 @@ def apply_recovery(home: Path, plan: RecoveryPlan) -> None:
 
 
 def _record_plan(journal: Journal, plan: RecoveryPlan) -> None:
-    term = journal.start_term()
+    term = journal.start_term()  # a number that increases with each driver start or recovery
 
     def record(kind: str, text: str, node: str = "", **data: object) -> None:
         journal.append(term, time.time(), kind, f"{text} by `mesh recover`", node, data)

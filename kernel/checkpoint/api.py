@@ -1,6 +1,7 @@
 """Public functions with which a task saves its state and resumes after its node leaves or fails.
 
 Outside a task, and on external Dask workers, they save nothing.
+A *tracker* (`LoopTracker`) decides when to save, and a *backend* (`CheckpointBackend`) stores the checkpoints.
 """
 
 from __future__ import annotations

@@ -3,6 +3,7 @@
 A loop is identified by its start order within the current iteration of its parent, which is the same in every attempt.
 A checkpoint stores each active loop's position and variables as of the start of its current iteration, and the final
 variables of finished loops. In a new attempt, each loop restores its own entry when it starts.
+A *run* is one execution of a cell, such as one iteration of ``%%mesh for``.
 """
 
 from __future__ import annotations

@@ -400,6 +400,7 @@ def _is_in_flight(task: TaskReference, response: dict[str, object] | None) -> bo
 
 
 def _create_renewer(identity: Identity) -> CertificateRenewer:
+    # A delegated identity is a short-lived certificate with which a task acts as its user.
     return CertificateRenewer(identity, request_delegated_identity if identity.delegated and in_task() else None)
 
 
@@ -477,7 +478,7 @@ def get_mesh() -> Mesh:
 
 
 def find_mesh() -> Mesh | None:
-    """Return the current connection, adopt Dask's default client, or connect with the saved credentials.
+    """Return the current connection, use Dask's default client, or connect with the saved credentials.
 
     If all three fail, print the reason once and return None.
     """

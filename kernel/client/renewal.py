@@ -25,7 +25,7 @@ class CertificateRenewer:
     def __init__(
         self,
         identity: Identity,
-        renew: Callable[[Identity], object] | None = None,
+        renew: Callable[[Identity], object] | None = None,  # replaces the default request to the driver
         interval: float = CHECK_INTERVAL,
         clock: Callable[[], float] = time.time,
     ) -> None:
@@ -47,7 +47,7 @@ class CertificateRenewer:
     def check(self) -> None:
         """Renew the certificate if it is due."""
         if self._identity.delegated and self._renew is None:
-            # The task that started this process renews its delegated identity.
+            # The task that started this process renews its delegated identity (a short-lived user certificate).
             return
         try:
             if self._identity.renewal_due(self._clock()):

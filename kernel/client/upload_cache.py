@@ -3,6 +3,7 @@
 Buffers are identified by a hash that is recomputed for each submission, so in-place changes are detected. A buffer is
 released when all variables that held it have changed, or when the cache is full. Dask retains the inputs of pending
 tasks regardless.
+`serialization.pickler` defines `Packed` (serialized values) and `Part` (one of those values).
 """
 
 from __future__ import annotations

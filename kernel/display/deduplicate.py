@@ -1,4 +1,8 @@
-"""Drop repeated output of runs that are replicated, speculated or restored from a snapshot."""
+"""Drop repeated output of runs that are replicated, speculated or restored from a snapshot.
+
+A *run* is one execution of a cell, such as one iteration of ``%%mesh for``. A *duplicate* attempt repeats the *primary*
+(original) attempt on another node. `remote.sink` describes the messages.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Text and HTML formatting of a cell's progress."""
+"""Text and HTML formatting of a cell's progress.
+
+A *run* is one execution of a cell, such as one iteration of ``%%mesh for``.
+"""
 
 from __future__ import annotations
 

@@ -173,7 +173,7 @@ class BackgroundNotebookRenderer:
     def __init__(self, shell: Any) -> None:
         self._kernel = shell.kernel
         self._parent = shell.kernel.get_parent()
-        self.on_progress: Callable[[Progress | None], None] | None = None
+        self.on_progress: Callable[[Progress | None], None] | None = None  # receives None when the job finishes
 
     def text(self, stream: str, text: str) -> None:
         """Send a stream message."""

@@ -129,8 +129,8 @@ class LiveOutput:
         prefixed: bool,
         max_lines: int = -1,
         max_characters: int = 64_000,
-        format_filename: Callable[[str], str] = str,
-        job_variable: str = "_mesh",
+        format_filename: Callable[[str], str] = str,  # returns a label such as "Cell In[3]"
+        job_variable: str = "_mesh",  # the job handle to mention when output is truncated
     ) -> None:
         self._renderer = renderer
         self._prefixed = prefixed

@@ -60,11 +60,11 @@ class CellExecution:
         self,
         mesh: Mesh,
         cell: CellSpec,
-        shared: Packed,
+        shared: Packed,  # the serialized inputs that all runs use
         items: Sequence[RunInput],
         options: CellOptions,
         renderer: Renderer,
-        format_filename: Callable[[str], str] = str,
+        format_filename: Callable[[str], str] = str,  # returns a label such as "Cell In[3]"
     ) -> None:
         self._mesh = mesh
         self._client = mesh.client

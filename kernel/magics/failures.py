@@ -1,4 +1,7 @@
-"""Conversion of failed runs into the exception that the cell raises."""
+"""Conversion of failed runs into the exception that the cell raises.
+
+A *run* is one execution of a cell, such as one iteration of ``%%mesh for``.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,7 @@ MAX_TRACEBACKS = 3
 def build_exception(
     failures: Sequence[tuple[int, RunOutcome | BaseException]],
     total: int,
-    format_filename: Callable[[str], str],
+    format_filename: Callable[[str], str],  # returns a label such as "Cell In[3]"
     namespace: dict[str, Any],
     timeout: float | None,
 ) -> BaseException:

@@ -1,4 +1,8 @@
-"""Submission of a cell's runs as Dask tasks."""
+"""Submission of a cell's runs as Dask tasks.
+
+A *run* is one execution of a cell, such as one iteration of ``%%mesh for``. A *chunk* is a group of runs that one task
+executes in sequence. A *slot* is one worker thread.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Job handles for ``%%mesh`` cells."""
+"""Job handles for ``%%mesh`` cells.
+
+A *run* is one execution of a cell, such as one iteration of ``%%mesh for``.
+"""
 
 from __future__ import annotations
 
@@ -18,6 +21,7 @@ from computemesh.kernel.magics.execution import CellCancelledError, CellExecutio
 from computemesh.kernel.remote.cell import RunOutcome
 from computemesh.kernel.remote.tracebacks import RenderedTraceback
 
+# Assigns the returned variables in the notebook. Returns the cell's value or raises its exception.
 ApplyOutcomes = Callable[[Sequence[RunOutcome | BaseException]], Any]
 
 _jobs: weakref.WeakValueDictionary[int, MeshJob] = weakref.WeakValueDictionary()

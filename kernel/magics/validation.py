@@ -36,7 +36,7 @@ _MAX_SEARCHED_VALUES, _MAX_SEARCHED_PER_CONTAINER = 1000, 100
 
 
 def resolve_inputs(reads: Iterable[str], namespace: Mapping[str, Any]) -> frozenset[str]:
-    """Return the user variables in `reads`, plus the globals that notebook functions among them use."""
+    """Return the user variables among the names that a cell `reads`, plus the globals that their functions use."""
     names: set[str] = set()
     pending = set(reads)
     while pending:

@@ -16,7 +16,7 @@ from typing import Any
 from computemesh.kernel.remote.context import RunFiles, write_files
 
 GRANTED, DENIED = "granted", "denied"
-INPUT_MANIFEST = "inputs.json"
+INPUT_MANIFEST = "inputs.json"  # lists the uploaded files with their modification times
 
 
 @dataclass(frozen=True, slots=True)

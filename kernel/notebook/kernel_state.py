@@ -48,6 +48,7 @@ def save(file: str, directory: str, limit: int) -> dict[str, Any]:
         data = pack((values, modules, shell.execution_count), shell.user_ns).data
     except Exception:  # custom pickling code can raise anything
         data, unsaved = b"", _find_unserializable(values, shell.user_ns)
+    # The manifest lists the uploaded files with their initial modification times.
     files = _changed_files(Path(directory), read_input_manifest(Path(file).parent))
     size = len(data) + sum(path.stat().st_size for path in files)
     if not unsaved and size > limit:

@@ -360,7 +360,7 @@ class NotebookMonitor:
             logger.info("Running the notebook on node %s", node)
         should_resume = bool(self._node) and self._checkpoint is not None
         self._node, self._received = node, 1
-        if permit:
+        if permit:  # the file in which the node expects the decision (see `write_start_permit`)
             self._mesh.client.run(
                 write_start_permit, permit, not should_resume, workers=[self._worker_address()], on_error="ignore"
             )

@@ -38,6 +38,7 @@ SAVE_BUDGET_FRACTION = 1 / 3
 """Checkpoints may take `SAVE_BUDGET_SECONDS` plus this fraction of the elapsed time."""
 FETCH_TIMEOUT = 10.0
 """Seconds that the next cell waits for the client to fetch a state. The wait counts toward the budget."""
+# The permit is a file in which the client allows or denies the start (see `_wait_for_permit`).
 START_PERMIT_TIMEOUT = 30.0  # seconds
 SETUP_MAGICS = ("load_ext", "matplotlib", "config", "autoreload", "aimport", "env", "set_env", "precision")
 """Line magics that are replayed on resume, because their effects are not part of the saved state."""

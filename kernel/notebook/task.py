@@ -2,6 +2,7 @@
 
 The scheduler and the worker import this module to deserialize the task. The Jupyter libraries are imported only in the
 process that runs it.
+`state` is a saved kernel state to resume from (see `kernel_state`). `files` is the result of `files.pack_files`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Redirection of stdout, stderr and rich output to a run's `OutputSink`."""
+"""Redirection of stdout, stderr and rich output to a run's `OutputSink`.
+
+A *run* is one execution of a cell. Its *sink* sends its output to the client. A *chunk* is several runs in one task.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,7 @@
 
 Each run gets a fresh namespace. It executes in the main thread of a task process, or in a thread of a plain Dask
 worker, and streams its output to the client.
+A *run* is one execution of a cell, such as one iteration of ``%%mesh for``.
 """
 
 from __future__ import annotations

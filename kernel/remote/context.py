@@ -49,7 +49,7 @@ class InterruptScope:
     """Registration that lets other threads interrupt the current thread, from `activate` until `finish`."""
 
     def __init__(self, submission_id: str) -> None:
-        self.submission_id = submission_id
+        self.submission_id = submission_id  # shared by all tasks of one submitted cell or notebook
         self.thread = threading.get_ident()
         self.is_main_thread = in_own_process()
         self.timed_out = False

@@ -1,4 +1,7 @@
-"""Replacements for ``display``, warnings, widgets and tqdm that send their output to the current sink."""
+"""Replacements for ``display``, warnings, widgets and tqdm that send their output to the current sink.
+
+A *run* is one execution of a cell. Its *sink* (`OutputSink`) sends its output to the client.
+"""
 
 from __future__ import annotations
 

@@ -13,7 +13,7 @@ class FigureManager(FigureManagerBase):
 
     @classmethod
     def pyplot_show(cls, *, block: bool | None = None) -> None:
-        """Send the open figures to the current sink."""
+        """Send the open figures to the current sink, which forwards a cell's output to the client."""
         sink = current_sink()
         if sink is not None:
             sink.show_figures()

@@ -1,4 +1,4 @@
-"""Buffering and sending of a run's output.
+"""Buffering and sending of the output of a *run*, which is one execution of a cell.
 
 Each message is a Dask event with the keys ``run`` (submission ID), ``index`` (run index), ``number`` (sequence number)
 and ``kind``: start, text, display, widget, clear, warning, note or progress. The process executor adds
@@ -39,7 +39,7 @@ class OutputSink:
     def __init__(
         self, emit: Callable[[str, Mapping[str, Any]], None], topic: str, submission_id: str, index: int, node: str
     ) -> None:
-        self._emit = emit
+        self._emit = emit  # takes a topic and a message, and publishes them as a Dask event
         self._node = node
         self.pid = os.getpid()
         self._topic = topic

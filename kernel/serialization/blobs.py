@@ -25,7 +25,7 @@ class Blob:
 
     def __init__(self, content: bytes | bytearray | memoryview, writable: bool) -> None:
         self.content = content
-        self.writable = writable
+        self.writable = writable  # whether the original buffer was writable
 
     def __reduce_ex__(self, protocol: SupportsIndex) -> tuple[object, ...]:
         content = pickle.PickleBuffer(self.content) if int(protocol) >= 5 else bytes(self.content)

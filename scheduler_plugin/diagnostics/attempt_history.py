@@ -2,6 +2,8 @@
 
 To limit overhead, a task without options that succeeds within `MIN_OBSERVED_RUNTIME` is not recorded here. It appears
 only in the `PlacementHistory`.
+A *duplicate attempt* runs a task on an additional worker at the same time (see `recovery.attempts`). A *quorum* is the
+number of attempts whose results must agree.
 """
 
 from __future__ import annotations

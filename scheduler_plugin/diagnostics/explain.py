@@ -15,6 +15,7 @@ from computemesh.protocol.codec import to_builtins
 from computemesh.scheduler_plugin.placement.resources import FreeResources, describe_shortage, try_reserve
 from computemesh.utils.formatting import format_count, format_size
 
+# The penalty is added to a task's estimated finish time. A lower node score gives a higher penalty.
 PlacementRecord = tuple[str, tuple[float, ...], float, float, int]
 """Node, score components, penalty in seconds, Unix time, and number of workers compared.
 

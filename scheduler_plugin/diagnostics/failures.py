@@ -5,6 +5,7 @@ All users can read the log, so it contains exception types but no exception mess
 *Time lost* is the runtime that must be repeated: the attempt's runtime minus the part that a checkpoint preserved. For
 a lost worker, the runtime is estimated from its last heartbeat. A task with a running duplicate loses no time. Tasks
 that were only queued on the worker are not logged.
+A *duplicate attempt* runs a task on an additional worker at the same time (see `recovery.attempts`).
 """
 
 from __future__ import annotations
@@ -63,7 +64,7 @@ class FailedAttempt:
 
 def describe_worker_loss(node: Node | None, expected: bool) -> str:
     """Return the reason that a worker was removed. `expected` is True for a graceful shutdown."""
-    if node is not None and node.harvest is not HarvestState.AVAILABLE:
+    if node is not None and node.harvest is not HarvestState.AVAILABLE:  # `harvest` is the sharing state
         return "its node was reclaimed by the owner"
     if node is not None and node.health is not Health.ALIVE:
         return "its node became unresponsive"

@@ -93,7 +93,7 @@ class TrackedJob:
     stages: dict[str, StageState] = field(default_factory=dict)
     """By task group name."""
     expires: float | None = None
-    """Expiry of a detached job's results. None for other jobs."""
+    """Expiry of the results of a detached job (one that outlives its client). None for other jobs."""
     end_time: float = 0.0
     """Zero until all tasks are forgotten."""
     next_count: float = 0.0  # when the cached task counts expire

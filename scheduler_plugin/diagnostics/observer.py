@@ -16,7 +16,7 @@ from computemesh.scheduler_plugin.placement.policy import PlacementPolicy
 from computemesh.scheduler_plugin.placement.speed_model import MIN_OBSERVED_RUNTIME, SpeedModel
 from computemesh.scheduler_plugin.workers.registry import WorkerRegistry
 
-MIN_CHUNK_RUNTIME = 1.0
+MIN_CHUNK_RUNTIME = 1.0  # A chunk is a task that runs several iterations of `%%mesh for`.
 """Seconds below which the chunks of a parallel loop vary in size, so that their runtime says nothing about speed."""
 
 

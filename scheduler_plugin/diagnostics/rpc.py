@@ -1,4 +1,8 @@
-"""Scheduler RPC handlers that describe nodes and placements, and that signal task processes."""
+"""Scheduler RPC handlers that describe nodes and placements, and that signal task processes.
+
+A *constraint class* groups the tasks with the same options and user. `WorkerInfo` defines a worker's `penalty` and
+`slowness`.
+"""
 
 from __future__ import annotations
 

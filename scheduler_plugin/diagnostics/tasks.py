@@ -2,6 +2,7 @@
 
 An empty `user` stands for an administrator. Only administrators and a task's own users may control the task or read its
 output and exception messages.
+A *stage* is the part of a job in one Dask task group.
 """
 
 from __future__ import annotations
@@ -222,7 +223,7 @@ class TaskDetails:
         records: TaskRecords,
         jobs: JobTracker,
         attempts: AttemptHistory,
-        describe_running: Callable[[Key], dict[str, Any] | None],
+        describe_running: Callable[[Key], dict[str, Any] | None],  # see `RunningTasks.describe`
         logs: TaskLogFetcher,
     ) -> None:
         self._scheduler, self._registry, self._users = scheduler, registry, users

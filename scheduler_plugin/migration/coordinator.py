@@ -2,6 +2,7 @@
 
 Workers report the task processes that can migrate. Agents transfer the processes, and the driver relays their messages.
 The restored process becomes a duplicate attempt of the task. See `state_machine` for the steps.
+`recovery.attempts` defines duplicate and primary attempts. `harvest` is the node's sharing state (see `HarvestState`).
 """
 
 from __future__ import annotations
@@ -211,7 +212,7 @@ class ActiveMigration:
     arrived_at: float = 0.0
     resumed_at: float = 0.0
     """Zero until the process runs on the target."""
-    post_copy: bool = False
+    post_copy: bool = False  # whether the process resumes before all its memory has arrived
     memory_complete: bool = False
     """Whether the target has all memory pages."""
     error: str = ""

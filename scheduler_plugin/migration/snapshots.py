@@ -3,6 +3,7 @@
 A task with an option such as ``checkpoint="5 min"`` is saved periodically. Agents store each snapshot on the task's
 node and on one replica node. Before a worker restarts the task, it asks the scheduler for a snapshot. The newest one is
 then transferred like a migration, and the worker adopts the restored process.
+To *adopt* a process is to use it as the task's attempt. A *holder* is a node that stores a snapshot.
 """
 
 from __future__ import annotations

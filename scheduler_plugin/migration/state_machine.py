@@ -98,7 +98,7 @@ def get_eviction_reason(node: Node | None, drained: bool, limits: EligibilityLim
     """
     if node is None:
         return ""
-    if node.harvest is not HarvestState.AVAILABLE:
+    if node.harvest is not HarvestState.AVAILABLE:  # `harvest` is the sharing state
         return f"{node.name} was reclaimed by its owner"
     if node.draining or drained:
         return f"{node.name} is being drained"

@@ -2,6 +2,8 @@
 
 Tasks with the same options share one `ConstraintClass`, which caches their eligible workers and those with free
 capacity. Both sets are updated incrementally, without a scan of all tasks.
+A task is *constrained* if it has requirements, replicas, its own process or an allowlisted user. A node's *allowlist*
+names the users, pools and executors that its owner accepts.
 """
 
 from __future__ import annotations

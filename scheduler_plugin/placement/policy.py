@@ -2,6 +2,8 @@
 
 `PlacementPolicy` overrides the scheduler methods of the same names. While no node is known, it delegates
 unconstrained tasks to Dask's original methods.
+`placement.constraints` defines constrained tasks and allowlists. `WorkerInfo` defines a worker's `penalty` and
+`slowness`. A *slot* is a worker's capacity for one task.
 """
 
 from __future__ import annotations

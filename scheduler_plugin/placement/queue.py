@@ -2,6 +2,7 @@
 
 Task options are parsed when a graph is submitted. Tasks with invalid options fail immediately. The others wait in the
 ``no-worker`` state until resources are free, and are reported if no known node meets their requirements.
+A *constraint class* groups the tasks with the same options and user. `placement.constraints` defines allowlists.
 """
 
 from __future__ import annotations

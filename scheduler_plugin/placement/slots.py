@@ -7,6 +7,7 @@ Dask calls `check_idle_saturated` twice per task, so the override reimplements i
 a plain worker is the same as Dask's.
 
 A *duplicate attempt* runs a task on an additional worker at the same time (see `recovery.attempts`).
+A *slot* is a worker's capacity for one task. A task *allowlist* limits the tasks that a node accepts.
 """
 
 from __future__ import annotations

@@ -35,6 +35,7 @@ class StealingPolicy:
         """Return the seconds of work assigned to `ws`, adjusted for its speed."""
         seconds: float = self._stealing.original_combined_occupancy(ws, occupancies=occupancies)
         info = self._registry.workers.get(ws.address)
+        # `slowness` is a task's runtime on this node, relative to a node of mean speed.
         return seconds * info.slowness if info is not None else seconds
 
     def stealing_objective(self, ts: TaskState, ws: WorkerState, *, occupancies: Occupancies) -> tuple[float, ...]:
@@ -66,7 +67,7 @@ class StealingPolicy:
         if valid is not None:
             pool = potential_thieves & valid
             if not pool and constraint is None and ts.loose_restrictions:
-                pool = potential_thieves - self._registry.restricted
+                pool = potential_thieves - self._registry.restricted  # workers that accept only certain tasks
         if not pool:
             return None
         objective = partial(self.stealing_objective, ts, occupancies=occupancies)

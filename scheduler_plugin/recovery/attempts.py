@@ -134,7 +134,7 @@ class DuplicateAttempts:
         self._send(
             ts,
             address,
-            {ADOPT_ANNOTATION: process, "executor": "process"},
+            {ADOPT_ANNOTATION: process, "executor": "process"},  # `process` has the process's name and runtime
             priority=HIGHEST_PRIORITY,
             **task_state.build_placeholder_fields(ts),
         )

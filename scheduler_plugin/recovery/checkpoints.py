@@ -109,6 +109,7 @@ class CheckpointTracker:
         self,
         adapter: SchedulerAdapter,
         registry: WorkerRegistry,
+        # Returns a subset of bounded size (see `PlacementPolicy.sample_workers`).
         sample_workers: Callable[[Collection[WorkerState]], Collection[WorkerState]],
         get_duplicates: Callable[[Key], Iterable[str]],
         # Takes an event's kind, text, node name and data.

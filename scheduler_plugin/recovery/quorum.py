@@ -3,6 +3,8 @@
 Results stay on the workers, and the scheduler compares only their digests. If digests differ and the task has an
 ``agree=`` function, a worker calls that function on the results. A node that disagrees with the quorum is reported and
 its result is dropped.
+A *vote* is one attempt's result while it waits for the quorum. `recovery.attempts` defines primary and duplicate
+attempts.
 """
 
 from __future__ import annotations

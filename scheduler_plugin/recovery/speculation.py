@@ -1,4 +1,8 @@
-"""Policy for duplicate attempts: requested replicas, tasks on unresponsive nodes, and stragglers."""
+"""Policy for duplicate attempts: requested replicas, tasks on unresponsive nodes, and stragglers.
+
+A *duplicate attempt* runs a task on an additional worker at the same time (see `recovery.attempts`). A *straggler* is a
+task that runs much longer than others with its prefix.
+"""
 
 from __future__ import annotations
 

@@ -43,11 +43,11 @@ class SchedulerWithoutHttp(Scheduler):
 
 
 async def serve(
-    link_socket: socket.socket,
+    link_socket: socket.socket,  # the driver connects here
     listen: str,
     identity_directory: Path,
-    plots_socket: socket.socket | None = None,
-    dashboard: int | None = None,
+    plots_socket: socket.socket | None = None,  # serves Dask's plots to the driver
+    dashboard: int | None = None,  # loopback port of the Dask dashboard
 ) -> None:
     """Run the scheduler until it receives SIGTERM or SIGINT, or loses its driver permanently.
 

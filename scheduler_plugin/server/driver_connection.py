@@ -142,6 +142,7 @@ class DriverLink:
             if not await self._wait_for_driver():
                 return
             self._outgoing.appendleft(
+                # "Orphaned" means that the scheduler has outlived the driver that started it.
                 SchedulerStarted(address=self._address, started_at=self._started_at, orphaned=True)
             )
             for info in list(self._plugin.registry.workers.values()):

@@ -41,7 +41,7 @@ class NodeDrainer:
         self.pending_moves: dict[Key, WorkerInfo] = {}
         """Tasks that could not be moved yet, with the worker that they must leave."""
         self._restricted: set[WorkerState] = set()
-        """Workers whose allowlist has already been enforced."""
+        """Workers whose allowlist (the tasks that the node's owner accepts) has already been enforced."""
 
     def notify(self) -> None:
         """Wake active drains after a task has left a worker or a worker has left the cluster."""

@@ -36,7 +36,7 @@ class EligibilityFilter:
             ws = info.worker
             if ws.status == Status.running and info.unschedulable_reasons:
                 self._set_status(ws, Status.paused)
-                self._on_unschedulable(info)
+                self._on_unschedulable(info)  # lets the caller move or duplicate the worker's tasks
             elif ws.status == Status.paused and not info.unschedulable_reasons and info.reported_status == "running":
                 self._set_status(ws, Status.running)
 

@@ -26,7 +26,7 @@ class HeartbeatReader:
         self.sampling = False  # whether the monitor is installed on the workers
 
     async def start(self) -> None:
-        """Install the monitor on all workers. It is pickled by value, so they do not need ComputeMesh."""
+        """Install `ExternalWorkerMonitor` on all workers. It is pickled by value, so they do not need ComputeMesh."""
         import cloudpickle
 
         self.sampling = True

@@ -3,6 +3,7 @@
 A suspended worker is only paused, and is exempt from Dask's ``worker-ttl``. A worker is removed once its node evicts
 it, or once both the agent and the worker have stopped sending heartbeats. Such a removal is expected, so it does not
 count toward the ``allowed-failures`` of any task.
+`harvest` is the node's sharing state (see `HarvestState`). To *evict* a worker is to stop it for the owner.
 """
 
 from __future__ import annotations

@@ -3,6 +3,7 @@
 When a node sleeps, its worker is removed and its tasks are rescheduled. After waking, the worker registers again and
 lists its running tasks. Each task that is still needed is sent to it as a duplicate attempt, which the worker attaches
 to the running one. The other tasks are cancelled.
+A *duplicate attempt* runs a task on an additional worker at the same time (see `recovery.attempts`).
 """
 
 from __future__ import annotations

@@ -47,7 +47,7 @@ class WorkerInfo:
     """How many times longer a task takes here than on a node of mean speed."""
     heterogeneous: bool = False
     """Copy of `WorkerRegistry.heterogeneous`."""
-    executors: tuple[str, ...] = ()
+    executors: tuple[str, ...] = ()  # supported ways to run a task besides threads, such as "process"
     free: FreeResources = field(default_factory=FreeResources)
     reservations: dict[Key, Reservation] = field(default_factory=dict)
     extra_slots: int = 0
@@ -85,7 +85,7 @@ class WorkerRegistry:
     mean_speed: float = 1.0
     """In the unit of the benchmark, weighted by threads."""
     restricted: set[WorkerState] = field(default_factory=set)
-    """Workers whose node has a task allowlist."""
+    """Workers whose node has a task allowlist, with which the owner limits users, pools or executors."""
     allowlisted_users: frozenset[str] = frozenset()
     """Users named in the allowlist of any node."""
     forced_reasons: dict[str, str] = field(default_factory=dict)

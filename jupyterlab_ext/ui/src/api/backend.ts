@@ -27,7 +27,7 @@ export const ANONYMOUS: User = { name: '', actions: [] };
 
 /** Failed requests reject with an Error whose message can be shown to the user. */
 export interface Backend {
-  openFeed(): WebSocket;
+  openFeed(): WebSocket; // The feed streams the mesh's state. See feed.ts.
   /** Find out why the feed's socket closed or failed to open. */
   diagnoseDisconnect(): Promise<Notice>;
   /** Sign in with a token, if the backend supports that. */

@@ -24,6 +24,7 @@ export interface TaskDetails {
   readonly state: string;
   readonly message: string;
   readonly attempts: readonly Attempt[];
+  /** The nodes that can run the task. A higher score is better. */
   readonly eligible: readonly { readonly node: string; readonly weighted_score: number }[];
   readonly excluded: readonly { readonly node: string; readonly reasons: readonly string[] }[];
   /** Whether the user may read the task's output and control it. */
@@ -34,6 +35,7 @@ export interface TaskDetails {
   readonly traceback: string;
 }
 
+/** A stage is the part of a job in one Dask task group. */
 export interface StageDetails {
   readonly tasks: readonly {
     readonly key: string;

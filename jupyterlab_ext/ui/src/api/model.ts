@@ -3,7 +3,7 @@ import { applyMessage, INITIAL_STATE, MeshState, notice, parseMessage } from './
 
 const MIN_RECONNECT_MS = 500;
 const MAX_RECONNECT_MS = 5000;
-/** Topics that every view needs. */
+/** Topics (optional parts of the feed, see topics.ts) that every view needs. */
 const HEADER_TOPICS = ['savings-total'];
 
 /** A store that follows the dashboard feed between `open()` and `close()`. It reconnects with exponential backoff. */

@@ -23,6 +23,7 @@ export interface NodeState {
   readonly detail: string;
 }
 
+/** By `harvest`, which says whether the mesh may use the node's idle capacity. */
 const UNAVAILABLE_STATES: Partial<Record<NodeRow['harvest'], NodeState>> = {
   'in-use': state('in-use', 'in use', 'by its owner'),
   'blocked-by-policy': state('unavailable', 'unavailable', 'blocked by policy'),

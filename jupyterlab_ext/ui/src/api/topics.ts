@@ -37,7 +37,7 @@ export interface Job {
   readonly id: string;
   readonly user: string;
   readonly start_time: number;
-  /** When a detached job's results expire. Null for other jobs. */
+  /** When the results of a detached job (one that outlives its client) expire. Null for other jobs. */
   readonly expires: number | null;
   readonly tasks: TaskCounts;
   /** In topological order. */
@@ -65,6 +65,7 @@ export interface RunningTask {
 export interface NodeProcess {
   readonly pid: number;
   readonly command: string;
+  /** The fork server starts task processes. A `warm` process is idle and waits for a task. */
   readonly role: 'worker' | 'fork-server' | 'task' | 'warm' | '';
   readonly cpu: number;
   readonly memory: number;
@@ -80,9 +81,9 @@ export interface Failure {
   readonly cause: string;
   /** Time lost. */
   readonly seconds: number;
-  readonly recovery_node: string;
-  readonly recovery_delay: number;
-  readonly recovery: string;
+  readonly recovery_node: string; // The node on which the task continued.
+  readonly recovery_delay: number; // The time until the task continued.
+  readonly recovery: string; // How the task continued, such as "restarted".
 }
 
 export interface SavingsRow {
@@ -105,7 +106,7 @@ export type Series = readonly (number | null)[];
 export interface History {
   readonly time: readonly number[];
   readonly load: Series;
-  readonly mesh_load: Series;
+  readonly mesh_load: Series; // The mesh's part of `load`, in percent.
   readonly gpu: Series;
   readonly ram_free: Series;
   readonly network: Series;
