@@ -60,7 +60,7 @@ def _create_loader() -> Callable[[str], object]:
 
 def __getattr__(name: str) -> object:
     """Import a public name on first use, from the module that ``__init__.pyi`` specifies."""
-    # Python also calls this function before it imports a submodule. The installer and the privileged helper import
+    # Python also calls this function before it imports a submodule. The installer and the migration service import
     # submodules where lazy-loader is not installed, so other names must fail first.
     if name not in __all__ and name not in _IPYTHON_HOOKS:
         raise AttributeError(f"module 'computemesh' has no attribute {name!r}")

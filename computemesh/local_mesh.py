@@ -96,7 +96,7 @@ class LocalMesh:
         self._numbers = itertools.count(1)
         self._connection: computemesh.Mesh | None = None
         self._pid = os.getpid()
-        self._harness = MeshHarness(writable=writable, environment=SETTINGS)
+        self._harness = MeshHarness(writable=writable, environment=SETTINGS)  # Starts and stops the processes.
         self._harness.node_options = ("--dedicated", "--threads", str(threads_per_node), "--memory", f"{memory}B")
         self.home, self.admin_home = self._harness.get_home("local"), self._harness.home
         atexit.register(self.close)

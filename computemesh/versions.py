@@ -22,7 +22,7 @@ def check_versions(peer: Versions, driver: Versions) -> VersionMismatch:
     """Check whether a node or client can work with the driver.
 
     Connecting requires the same protocol, the same Python minor version and a ComputeMesh version within the allowed
-    skew. Running tasks also requires the same version of distributed.
+    skew (see `within_version_skew`). Running tasks also requires the same version of distributed.
     """
     if peer.python != driver.python:
         return VersionMismatch(

@@ -63,13 +63,13 @@ class AgentConfig:
     """The maximum, which the owner's policy can reduce."""
     total_memory: int
     sandbox: Sandbox
-    dedicated: bool
+    dedicated: bool  # Whether the machine has no interactive owner to yield to.
     sample_interval: float
     idle_after: float
     """Default time without input after which the node becomes available."""
     displays: tuple[str, ...] | None = None
     """The X displays to watch for input, or None for all."""
-    initial_events: tuple[NodeEvent, ...] = ()
+    initial_events: tuple[NodeEvent, ...] = ()  # Sent to the driver on connecting, such as the result of an upgrade.
     self_test: bool = False
     """Whether to start no worker and exit as soon as the driver accepts the node."""
 
@@ -80,19 +80,19 @@ class Agent:
 
     config: AgentConfig
     session: DriverSession
-    controller: AvailabilityController
-    enforcer: PolicyEnforcer
+    controller: AvailabilityController  # Decides whether the node is available for tasks.
+    enforcer: PolicyEnforcer  # Carries out the controller's decisions.
     resources: ResourceManager
     supervisor: WorkerSupervisor
     migration: MigrationIntegration
     accounting: ProcessAccounting
     sampler: Sampler
-    explorer: ProcessExplorer
+    explorer: ProcessExplorer  # Lists and throttles processes for the dashboard.
     network_monitor: NetworkChangeMonitor
     upgrader: AgentUpgrader
     worker_log: OutputLog
-    get_input_age: Callable[[], float | None]
-    show_status: Callable[[StatusSnapshot], None]
+    get_input_age: Callable[[], float | None]  # Returns the seconds since the owner's last input, if known.
+    show_status: Callable[[StatusSnapshot], None]  # Updates the terminal's status line.
 
     def __post_init__(self) -> None:
         self._stop = asyncio.Event()

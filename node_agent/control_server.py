@@ -117,7 +117,10 @@ class ControlHandler:
 
 
 class ControlServer:
-    """Listens on the control socket in the node's `directory`, and on `shared_socket` if one is given."""
+    """Listens on the control socket in the node's `directory`, and on `shared_socket` if one is given.
+
+    `handle` is `ControlHandler.handle`.
+    """
 
     def __init__(
         self, directory: Path, handle: Callable[[ControlRequest, int | None], object], shared_socket: Path | None = None

@@ -19,10 +19,10 @@ class StatusSnapshot:
     driver: str
     connected: bool
     worker_ready: bool
-    state: HarvestState
+    state: HarvestState  # Whether the mesh may use the node now.
     tasks: int
-    cpu_mesh: float
-    round_trip: float
+    cpu_mesh: float  # The mesh's share of the machine's CPU.
+    round_trip: float  # To the driver.
     unschedulable_reasons: tuple[str, ...] = ()
 
 

@@ -170,7 +170,7 @@ def pause_node(mesh: ChaosMesh, node: str, variant: str, client: Client) -> Iter
 
 @contextmanager
 def kill_driver(mesh: ChaosMesh, node: str, variant: str, client: Client) -> Iterator[str]:
-    """Kill the driver. On exit, a new driver adopts the running scheduler."""
+    """Kill the driver. On exit, a new driver reconnects to the running scheduler."""
     with mesh.driver_lock:
         mesh.stop(DRIVER, signal.SIGKILL)
         try:

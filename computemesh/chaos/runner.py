@@ -44,7 +44,7 @@ class ChaosEvent:
 
 @dataclass(slots=True)
 class WorkloadStats:
-    """Outcomes of the rounds of one workload."""
+    """Outcomes of the rounds of one workload. A round submits the workload once and checks its result."""
 
     passed: int = 0
     failed: int = 0

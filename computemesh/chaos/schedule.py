@@ -69,7 +69,7 @@ class Injection:
 
     start: float
     fault: Fault
-    variant: str
+    variant: str  # One of the fault's `FaultSpec.variants`.
     node: int
     duration: float
 

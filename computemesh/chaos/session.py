@@ -31,7 +31,7 @@ class ChaosConfig:
     seed: int
     faults: tuple[Fault, ...]
     workloads: tuple[Workload, ...]
-    min_healthy: int
+    min_healthy: int  # Minimum number of nodes without a fault at any time.
     use_namespaces: bool
     """Whether each node gets its own network namespace and tmpfs."""
 

@@ -28,7 +28,7 @@ MIGRATING_TASKS, STEPS = 2, 120  # migration
 
 @dataclass(frozen=True, slots=True)
 class WorkloadRound:
-    """One submitted round of a workload, with its expected result."""
+    """One submission ("round") of a workload, with its expected result."""
 
     future: Future[Any]
     expected: object

@@ -2,6 +2,7 @@
 
 Every subscriber receives a snapshot followed by deltas. It can also subscribe to topics, in which each message
 supersedes the previous one. Producers compute only the topics that have subscribers.
+`computemesh.protocol.dashboard` defines the messages and lists the topics.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """Relay the driver's dashboard feed to browsers, in the Jupyter server or in ``mesh ui``.
 
 Credentials stay on the server. A browser receives either the feed or a notice that explains why it is unavailable.
+`computemesh.protocol.dashboard` defines the feed's snapshots, deltas and topics.
 """
 
 from __future__ import annotations

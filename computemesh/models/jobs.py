@@ -9,7 +9,7 @@ from dataclasses import asdict, dataclass
 CELL_FILENAME_PREFIX = "computemesh cell "
 """Dask sends source code entries with each graph. An entry with this filename prefix names the submitting cell."""
 DATASET_PREFIX = "computemesh-job "
-"""Marks the published dataset of a detached job."""
+"""Marks the published dataset of a detached job, which is a job that outlives its notebook."""
 
 
 def find_source_cell(code: Iterable[object]) -> tuple[str, str]:
@@ -27,7 +27,7 @@ class DetachedJobRecord:
 
     id: str
     user: str
-    kind: str
+    kind: str  # ``submit``, ``map`` or the label passed to `computemesh.keep`.
     title: str
     count: int
     created_at: float

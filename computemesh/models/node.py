@@ -17,18 +17,18 @@ RELIABILITY_HALF_LIFE = 30 * 86400.0
 class HarvestState(StrEnum):
     """A node's availability: whether the mesh may use ("harvest") its idle capacity. Set by the agent."""
 
-    IN_USE = "in-use"
-    BLOCKED_BY_POLICY = "blocked-by-policy"
+    IN_USE = "in-use"  # The owner is using the machine.
+    BLOCKED_BY_POLICY = "blocked-by-policy"  # The machine is idle, but the policy forbids sharing.
     AVAILABLE = "available"
-    SUSPENDED = "suspended"
-    EVICTING = "evicting"
+    SUSPENDED = "suspended"  # Tasks are stopped and may resume in place.
+    EVICTING = "evicting"  # Tasks are being moved to other nodes.
 
 
 class Health(StrEnum):
     """Liveness of a node. The driver derives it from heartbeats."""
 
     ALIVE = "alive"
-    SUSPECTED = "suspected"
+    SUSPECTED = "suspected"  # Heartbeats are late, but the node does not count as dead yet.
     DEAD = "dead"
 
 
@@ -105,7 +105,7 @@ class NodeInfo:
     """Latest CUDA version that the GPU driver supports, or (0, 0) without CUDA."""
     site: str = ""
     """Location as a path, such as ``london/floor2``."""
-    pools: tuple[str, ...] = ()
+    pools: tuple[str, ...] = ()  # Named groups of nodes that a task can require.
     dedicated: bool = False
     """The node has no interactive user to yield to, for example a headless server."""
     owner: str = ""

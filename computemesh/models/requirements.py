@@ -52,7 +52,7 @@ class Requirement:
     battery: float = 0.0
     """Minimum charge in percent. Ignored for nodes on AC power."""
     pool: str = ""
-    """A pool that the node must belong to."""
+    """A pool (a named group of nodes) that the node must belong to."""
     packages: tuple[str, ...] = ()
     """PEP 508 requirements, such as ``torch>=2.4``."""
 

@@ -366,7 +366,7 @@ def rediscover_driver(identity: Identity) -> Identity | None:
     -------
     Identity or None
         The identity with the new address, which is also saved to disk. None if no driver was found, if the driver
-        is on this machine, or if the identity is delegated.
+        is on this machine, or if the identity is delegated (issued to a task).
     """
     now = time.monotonic()
     if identity.delegated or is_loopback(identity.driver) or now < _next_search.get(identity.directory, now):

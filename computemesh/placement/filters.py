@@ -12,7 +12,7 @@ from computemesh.models.node import HarvestState, Health, Node, TaskAllowlist
 from computemesh.models.requirements import Requirement
 from computemesh.utils.formatting import format_size
 
-_HARVEST_REASONS = {
+_HARVEST_REASONS = {  # A node's "harvest" state says whether the mesh may use it now.
     HarvestState.IN_USE: "is in use by its owner",
     HarvestState.BLOCKED_BY_POLICY: "is blocked by its sharing policy",
     HarvestState.SUSPENDED: "is suspended for its owner",

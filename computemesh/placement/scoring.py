@@ -25,7 +25,7 @@ class ScoreWeights:
     gpu: float = 0.15
     reliability: float = 0.15
     network: float = 0.10
-    base: float = 0.8
+    base: float = 0.8  # The constant 0.8 in the formula for ``order``.
     battery: float = 0.1
     idleness: float = 0.1
     max_penalty: float = 2.0
@@ -51,7 +51,7 @@ class NodeScore:
     reliability: float
     network: float
     battery: float
-    idleness: float
+    idleness: float  # The fraction of the CPU that the owner is not using.
     total: float
     order: float
 

@@ -80,8 +80,8 @@ class PolicyField:
     example: object
     stricter: Callable[[Any, Any], object]
     """Combines two values into one that allows no more than either."""
-    parse: Callable[[object], object]
-    format: Callable[[Any], str]
+    parse: Callable[[object], object]  # Takes the TOML value.
+    format: Callable[[Any], str]  # Takes the parsed value, and returns text for display.
 
     @property
     def attribute(self) -> str:
@@ -94,7 +94,7 @@ class PolicySetting:
     """Effective value of a field, and its source."""
 
     value: Any
-    source: str
+    source: str  # `BUILT_IN`, `DEFAULT`, `OWNER` or `CEILING`.
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,6 +2,7 @@
 
 An owner's file is a flat table. An administrator's file has the sections ``[default]`` and ``[ceiling]``. An invalid
 file raises `ConfigurationError` with the file name and line number.
+An owner can override a default, but cannot share more than a ceiling allows.
 """
 
 from __future__ import annotations

@@ -47,12 +47,12 @@ class Hello(Message, frozen=True, kw_only=True, tag="hello"):
 class Heartbeat(Message, frozen=True, kw_only=True, tag="heartbeat"):
     """A periodic liveness signal with the node's state and its latest samples."""
 
-    sequence: int
+    sequence: int  # Counts from 1 on each connection.
     samples: tuple[Sample, ...] = ()
-    harvest: HarvestState = HarvestState.AVAILABLE
+    harvest: HarvestState = HarvestState.AVAILABLE  # Whether the mesh may use the node now.
     reason: str = ""
     """One sentence that explains `harvest`."""
-    task_allowlist: TaskAllowlist = ALLOW_ALL_TASKS
+    task_allowlist: TaskAllowlist = ALLOW_ALL_TASKS  # The tasks that the owner allows.
     network: NetworkStats = NetworkStats()
     worker: str = ""
     """Address of the node's Dask worker, or empty if there is none."""
@@ -141,7 +141,7 @@ class Welcome(Message, frozen=True, kw_only=True, tag="welcome"):
     scheduler: str
     """Address of the Dask scheduler, such as ``tls://10.0.0.1:8791``."""
     heartbeat_interval: float  # seconds
-    allowlist: AllowlistUpdate = msgspec.field(default_factory=AllowlistUpdate)
+    allowlist: AllowlistUpdate = msgspec.field(default_factory=AllowlistUpdate)  # The valid certificates.
     rules: dict[str, dict[str, Any]] = {}
     """The unparsed sections of the administrator's sharing policy."""
 

@@ -19,8 +19,8 @@ class Message(msgspec.Struct, frozen=True, tag_field="op", kw_only=True):
 
 
 class NodeEvent(Message, frozen=True, kw_only=True, tag="node-event"):
-    """An event for the driver's journal, sent by an agent or by a worker through its agent."""
+    """An event for the driver's journal (its event log), sent by an agent or by a worker through its agent."""
 
-    kind: str
-    text: str
-    data: dict[str, Any] = {}
+    kind: str  # Such as ``worker-died``.
+    text: str  # A description for people.
+    data: dict[str, Any] = {}  # Details, which depend on `kind`.

@@ -12,7 +12,7 @@ Either side may send requests. `AsyncChannel` is for asyncio and `Channel` is fo
 The peer is untrusted. Frames that are invalid or too large are logged and dropped, and a failing handler does not close
 the channel. Sending to a peer that has exited is not an error: the reader detects the exit and fails pending requests.
 
-The privileged migration helper runs this module, so msgspec is the only third-party package that it may import.
+The migration service runs this module as root, so msgspec is the only third-party package that it may import.
 """
 
 from __future__ import annotations

@@ -28,9 +28,9 @@ class NodeRow(Struct, frozen=True):
     site: str = ""
     pools: tuple[str, ...] = ()
     health: Health = Health.DEAD
-    harvest: HarvestState = HarvestState.BLOCKED_BY_POLICY
-    cordoned: bool = False
-    draining: bool = False
+    harvest: HarvestState = HarvestState.BLOCKED_BY_POLICY  # Whether the mesh may use the node now.
+    cordoned: bool = False  # Gets no new tasks, as in Kubernetes.
+    draining: bool = False  # Cordoned, and being emptied of its tasks and results.
     worker: bool = False
     """Whether the node has a Dask worker."""
     reasons: tuple[str, ...] = ()

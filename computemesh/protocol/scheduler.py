@@ -122,7 +122,7 @@ class SchedulerLog(Message, frozen=True, kw_only=True, tag="log"):
 
 
 class SchedulerEvent(Message, frozen=True, kw_only=True, tag="event"):
-    """An event for the driver's journal."""
+    """An event for the driver's journal (its event log). The fields are described in `NodeEvent`."""
 
     kind: str
     text: str

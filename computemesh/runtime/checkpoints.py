@@ -35,7 +35,7 @@ class CheckpointBackend(Protocol):
         """
 
     def save(self, parts: Sequence[Buffer]) -> None:
-        """Store a checkpoint. The caller may modify the buffers after this returns."""
+        """Store the buffers `parts` as one checkpoint. The caller may modify the buffers after this returns."""
 
     def progress(self, done: float, total: float) -> None:
         """Report the task's progress. `total` is 0 if unknown."""

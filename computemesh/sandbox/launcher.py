@@ -1,7 +1,7 @@
 """Confines this process and then runs a module: ``python -m computemesh.sandbox.launcher MODULE [ARGUMENTS]``.
 
-Standard input holds the `Confinement` as JSON, or ``null`` for none. The module is imported after the confinement
-because Landlock and seccomp do not apply to threads that already exist.
+Standard input holds the `Confinement` (the process's permissions) as JSON, or ``null`` for none. The module is imported
+after the confinement because Landlock and seccomp do not apply to threads that already exist.
 
 With ``--check MODULE...`` the launcher only verifies that the sandbox can read the modules and write a temporary file.
 """

@@ -4,6 +4,7 @@
 - ``landlock`` allows the same paths. Other paths exist, but access to them is denied.
 - ``seccomp`` only blocks dangerous system calls. All of the user's files stay accessible.
 
+Each of these mechanisms is a *layer*.
 Every layer sets ``no_new_privs`` and resource limits. If the agent is root, the worker switches to another user.
 """
 
@@ -98,7 +99,7 @@ class Sandbox:
     seccomp: bool = True
     """Whether libseccomp is available."""
     migratable_tasks: str = ""
-    """Directory of migratable task processes, if the privileged helper keeps them outside `work`."""
+    """Directory of migratable task processes, if the migration service keeps them outside `work`."""
     reason: str = field(default="", compare=False)
     system: tuple[str, ...] = SYSTEM
     """Readable paths of the operating system."""

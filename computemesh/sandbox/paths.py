@@ -1,4 +1,7 @@
-"""Removes the mesh's keys and state from the paths that a sandbox exposes."""
+"""Removes the mesh's keys and state from the paths that a sandbox exposes.
+
+A *mesh home* is the ``--home`` directory, which holds credentials (see `computemesh.security.credentials`).
+"""
 
 from __future__ import annotations
 

@@ -16,7 +16,7 @@ class AllowlistUpdate(Message, frozen=True, kw_only=True, tag="allowlist"):
     """Driver → scheduler, driver → agent, agent → worker: the valid certificates."""
 
     valid: dict[str, str] = msgspec.field(default_factory=dict)
-    """The holder's name for each certificate digest."""
+    """The holder's name for each certificate digest (its SHA-256)."""
     revoked: tuple[int, ...] = ()
     """Serial numbers. They distinguish a revoked certificate from one whose update is still in transit."""
     incremental: bool = False

@@ -44,7 +44,7 @@ class Peer:
 
     role: Role
     name: str
-    serial: int
+    serial: int  # The certificate's serial number.
     digest: str = ""
     """See `certificate_digest`. Empty if the encoded certificate was not available."""
 

@@ -83,7 +83,7 @@ class RpcAuthorizer:
     `report` is called with the event kind, the peer's name and the reason for each rejection.
     """
 
-    side: str
+    side: str  # ``scheduler`` or ``worker``.
     report: Callable[[str, str, str], None]
     on_client: Callable[[str, Peer], None] = lambda client, peer: None
     """Called with the ID and the identity of each Dask client that registers."""

@@ -18,7 +18,7 @@ from computemesh.security.peer_verification import PeerVerifier
 
 logger = logging.getLogger(__name__)
 STATUS_TIMEOUT = 2.0
-"""Seconds that a client's new connection waits for the driver before it uses the previous allowlist."""
+"""Seconds that a client's new connection waits for the driver before it uses the last list of valid certificates."""
 
 
 class MeshSecurity(Security):

@@ -1,6 +1,7 @@
 """A private migration service, which lets root agents migrate tasks without installing anything on the host.
 
 ``python -m computemesh.testing.migration_service ARGUMENTS`` runs ``mesh ARGUMENTS`` with such a service.
+The migration service is the root daemon that runs CRIU (see `computemesh.node_agent.migration.helper`).
 """
 
 from __future__ import annotations

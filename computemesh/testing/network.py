@@ -66,8 +66,8 @@ class Host:
     """A virtual host: a network namespace whose interface ``e0`` is connected to a port of a switch."""
 
     name: str
-    switch: str
-    port: str
+    switch: str  # Name of the switch's network namespace.
+    port: str  # Name of the interface on the switch's side.
     address: str
 
     @property

@@ -69,7 +69,7 @@ class ProcessGroup:
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
         self._seen: dict[str, set[psutil.Process]] = {}
         temporary_directories = [] if directory else [str(self.directory)]
-        self._watchdog = self._cleanup.enter_context(
+        self._watchdog = self._cleanup.enter_context(  # Cleans up if this process is killed.
             subprocess.Popen(
                 [sys.executable, "-P", watchdog.__file__, str(os.getpid()), *temporary_directories],
                 stdin=subprocess.PIPE,

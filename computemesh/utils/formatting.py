@@ -1,4 +1,7 @@
-"""Text formatting of counts, sizes, times and task attempts."""
+"""Text formatting of counts, sizes, times and task attempts.
+
+An `attempt` is one execution of a task. `computemesh.kernel.display.reports.Execution` describes its keys.
+"""
 
 from __future__ import annotations
 

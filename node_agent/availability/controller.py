@@ -48,7 +48,7 @@ class AvailabilityConfig:
 
     directory: Path
     """The node's state directory."""
-    dedicated: bool
+    dedicated: bool  # Whether the machine has no interactive owner to yield to.
     desktop: Callable[[], bool]
     """Returns whether a desktop session exists. One may start after the agent."""
     defaults: Mapping[str, Any] = field(default_factory=dict)
@@ -59,6 +59,7 @@ class AvailabilityController:
     """Decides whether this node is available for tasks. Not thread-safe.
 
     `report` receives the kind and text of each event for the driver's journal.
+    `computemesh.policy.model` explains how the administrator's defaults and ceilings combine with the owner's policy.
     """
 
     def __init__(
@@ -89,7 +90,7 @@ class AvailabilityController:
 
     @property
     def state(self) -> HarvestState:
-        """The current state."""
+        """The current state. `state_machine` describes the states."""
         return self.status.state
 
     @property

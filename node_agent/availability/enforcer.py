@@ -1,4 +1,7 @@
-"""Carries out the availability controller's decisions: starts, suspends, resumes and evicts the worker."""
+"""Carries out the availability controller's decisions: starts, suspends, resumes and evicts the worker.
+
+To *evict* is to migrate the tasks that can migrate and then kill the worker. `state_machine` describes the states.
+"""
 
 from __future__ import annotations
 
@@ -79,7 +82,10 @@ class PolicyEnforcer:
         self._interfaces = list_interfaces()
 
     async def poll_input(self, get_input_age: Callable[[], float | None]) -> None:
-        """Detect the owner's return between two samples. Runs until cancelled."""
+        """Detect the owner's return between two samples. Runs until cancelled.
+
+        `get_input_age` returns the seconds since the last input, or None if unknown.
+        """
         while True:
             await asyncio.sleep(INPUT_POLL_INTERVAL)
             if self.state is HarvestState.AVAILABLE and (age := get_input_age()) is not None and age < RECENT_INPUT_AGE:

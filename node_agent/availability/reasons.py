@@ -1,7 +1,7 @@
 """Explains to the owner why a node is available or unavailable, and when that changes.
 
 A cause ends either at a known time, like a timed pause, or on a condition, like a low battery. The explanation lists
-every condition that must be met.
+every condition that must be met. `state_machine` defines causes, latches and clear delays.
 """
 
 from __future__ import annotations

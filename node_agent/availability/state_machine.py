@@ -66,10 +66,10 @@ class Observation:
     """Whether a desktop session exists."""
     activity: str = ""
     """Description of user activity other than input, such as a video call. Empty if there is none."""
-    metered: bool | None = None
+    metered: bool | None = None  # Whether the network charges for traffic, or None if unknown.
     network_allowed: bool = True
-    paused: bool = False
-    dedicated: bool = False
+    paused: bool = False  # Whether the owner has paused sharing.
+    dedicated: bool = False  # Whether the machine has no interactive owner to yield to.
     evicted: bool = False
     """Whether the worker and all its tasks have exited."""
 

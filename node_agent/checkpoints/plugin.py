@@ -3,6 +3,7 @@
 The scheduler tracks where checkpoints are, and tells workers which ones to replicate or delete. The data moves
 directly between workers, and only the task unpickles it. `key` is a task's Dask key, and `token` is the random ID
 under which its checkpoints are stored.
+A checkpoint is stored as one *blob* (file) per part, plus a *manifest* blob that lists them (see `store`).
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ MAX_NOTE_LENGTH = 300
 """A note says why a task cannot be checkpointed. It is sent with every heartbeat, so it must be short."""
 CLEANUP_INTERVAL = 3600.0
 
-Reply = Callable[[FrameKind, Sequence[Buffer]], None]
+Reply = Callable[[FrameKind, Sequence[Buffer]], None]  # Sends a frame (a message) to the task process.
 
 
 class CheckpointExtension:
@@ -171,10 +172,10 @@ class CheckpointExtension:
         self,
         key: Key,
         token: str,
-        retain: Sequence[str],
-        sequence: int,
-        replicate: str = "",
-        source: str = "",
+        retain: Sequence[str],  # Names of the checkpoints to keep.
+        sequence: int,  # Orders the scheduler's requests, so that an outdated one deletes nothing.
+        replicate: str = "",  # Name of the checkpoint to copy.
+        source: str = "",  # Address of the worker that has it.
         **_kwargs: object,
     ) -> None:
         """Prune a task's checkpoints as the scheduler requests, and optionally replicate one from `source`."""

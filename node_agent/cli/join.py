@@ -70,7 +70,7 @@ EXIT_TIMEOUT = 30.0
 
 @dataclass(frozen=True, slots=True)
 class JoinOptions:
-    """The arguments of ``mesh join``. Omitted values are empty or None."""
+    """The arguments of ``mesh join``. Omitted values are empty or None. `commands.join` describes each."""
 
     host: str
     token: str

@@ -51,8 +51,8 @@ class DriverWebSocket:
         self,
         identity: Identity,
         hello: Hello,
-        make_heartbeat: Callable[[int], Heartbeat],
-        on_message: Callable[[Message], None],
+        make_heartbeat: Callable[[int], Heartbeat],  # Takes the heartbeat's sequence number.
+        on_message: Callable[[Message], None],  # Receives the driver's welcome and commands.
         on_round_trip: Callable[[float], None],
         on_persisted: Callable[[int], None] = lambda sequence: None,
     ) -> None:
@@ -348,7 +348,7 @@ class Outbox:
         self._events = deque(events, maxlen=MAX_QUEUED_EVENTS)
 
     def add_sample(self, sample: Sample) -> None:
-        """Queue a sample."""
+        """Queue a sample, which holds the node's metrics for one interval."""
         self._samples.append(sample)
 
     def add_event(self, event: NodeEvent) -> None:

@@ -41,6 +41,7 @@ class Reconnector:
         self, identity: Identity, connection: DriverWebSocket, on_disconnect: Callable[[], None], random: Random
     ) -> None:
         self.identity = identity
+        # `on_disconnect` is called after each lost connection or failed attempt.
         self._connection, self._on_disconnect = connection, on_disconnect
         self._backoff = ExponentialBackoff(INITIAL_DELAY, MAX_DELAY, random)
         self._retry_now = asyncio.Event()
@@ -191,6 +192,7 @@ class NetworkChangeMonitor:
         """On each change, call `on_change` once and `reconcile` until it returns True. Runs until cancelled.
 
         Retries are needed because an address often appears before its route.
+        `reconcile` adapts the caller to the new addresses, and returns whether it succeeded.
         """
         previous = current = get_routable_addresses()
         while True:

@@ -29,7 +29,7 @@ class DriverSession:
     """Keeps the connection open, delivers queued events, and measures the network."""
 
     def __init__(self, identity: Identity, info: NodeInfo, outbox: Outbox, random: Random) -> None:
-        self.outbox = outbox
+        self.outbox = outbox  # Queues samples and events for the driver.
         self.network = NetworkStats()
         incarnation = _next_incarnation(identity.directory / "incarnation")
         hello = Hello(version=PROTOCOL_VERSION, incarnation=incarnation, info=info)
@@ -40,7 +40,7 @@ class DriverSession:
 
     async def run(self, make_heartbeat: Callable[[int], Heartbeat], handler: Callable[[Message], None]) -> None:
         """Send heartbeats and pass the driver's messages to `handler`. Raise `DriverError` if the node is rejected."""
-        self._make_heartbeat, self._handler = make_heartbeat, handler
+        self._make_heartbeat, self._handler = make_heartbeat, handler  # `make_heartbeat` takes a sequence number.
         await self.reconnector.run()
 
     def report(self, event: NodeEvent) -> None:

@@ -78,7 +78,7 @@ class AgentUpgrader:
         with tempfile.TemporaryDirectory() as directory:
             wheel = Path(directory, Path(request.wheel).name)
             wheel.write_bytes(data)  # noqa: ASYNC240 - the wheel is small
-            flags = ["--stage", *(["--dedicated"] if self._dedicated else [])]
+            flags = ["--stage", *(["--dedicated"] if self._dedicated else [])]  # `install.main` describes the flags.
             command = [sys.executable, "-P", "-m", f"{__package__}.install", *flags, str(wheel)]
             # Register the process before yielding to the event loop. Otherwise the agent could kill it as an orphan, or
             # count its CPU usage as the owner's.

@@ -6,6 +6,7 @@ nodes hash the mapped files. Its CPU check ignores features such as FMA, which n
 The ``find_*`` functions return a reason for the user, or an empty string if the check passes.
 
 The helper is the root process that runs CRIU for an agent.
+A *dump* is a process's state, saved as CRIU *image* files. It moves from the *source* node to the *target* node.
 """
 
 from __future__ import annotations
@@ -126,7 +127,7 @@ class Manifest:
     """Hashes of the open and mapped files outside the task directory. A missing file has an empty hash."""
     memory: int = 0
     """Used by the process, or free on the host."""
-    disk: int = 0
+    disk: int = 0  # Size of the task directory, or free space on the host.
     seccomp_hash: str = ""
     """Hash of the BPF program, or empty without a filter."""
     gpus: str = ""

@@ -3,7 +3,7 @@
 Two copies of a process never run at the same time. Until the handoff (see `transfer.protocol`), the source resumes its
 copy after any failure. After the handoff, both copies stay suspended until the scheduler chooses one.
 
-See `computemesh.node_agent.migration` for the terms *helper* and *post-copy*.
+See `computemesh.node_agent.migration` for the terms *helper*, *manifest*, *adopt* and *post-copy*.
 """
 
 from __future__ import annotations
@@ -299,7 +299,7 @@ class MigrationManager:
                 manifest = await registry.run_in_thread(relay.read_manifest, manifest_fd)
                 nonce = await registry.run_in_thread(protocol.send_offer, stream, offer, manifest)
                 process.post_copy_attempted |= post_copy
-                process.held = True
+                process.held = True  # Suspended by this migration. Nothing else may resume the process.
                 dump = partial(helper.send, process.name, nonce, post_copy)
                 statistics, pages = await registry.run_in_thread(relay.send, stream, dump, post_copy)
                 stack.callback(pages.close)

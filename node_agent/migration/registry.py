@@ -73,7 +73,7 @@ class ManagedProcess:
     arrived: bool = False
     """Restored on this node, but not yet adopted by the worker."""
     post_copy_attempted: bool = False
-    """If set, a retry from this node transfers all memory before the handoff."""
+    """If set, a retry from this node transfers all memory before the handoff (see `transfer.protocol`)."""
     awaiting_pages: bool = False
     """An incoming post-copy migration is incomplete."""
     paused: bool = False

@@ -29,8 +29,8 @@ class ProcessAccounting:
 
     def __init__(
         self,
-        own_time: Callable[[], float] = time.process_time,
-        members: Callable[[int], list[TrackedProcess]] | None = None,
+        own_time: Callable[[], float] = time.process_time,  # Returns the agent's own CPU seconds.
+        members: Callable[[int], list[TrackedProcess]] | None = None,  # Replaces `sample_tree`.
     ) -> None:
         self._own_time = own_time
         self._sample_tree = members or sample_tree

@@ -23,13 +23,13 @@ def get_desktop(displays: tuple[str, ...] | None = None) -> Desktop:
 
 
 def min_input_age(sources: Iterable[InputSource]) -> float | None:
-    """Return the seconds since the last input on any source, or None if no source knows."""
+    """Return the seconds since the last input on any source, or None if no source knows. See `InputSource`."""
     ages = (source() for source in sources)
     return min((age for age in ages if age is not None), default=None)
 
 
 class ActivityMonitor:
-    """Polls activity sources and caches the result for `POLL_INTERVAL` seconds."""
+    """Polls activity sources and caches the result for `POLL_INTERVAL` seconds. See `ActivitySource`."""
 
     def __init__(self, sources: Sequence[ActivitySource], clock: Callable[[], float] = time.monotonic) -> None:
         self._sources, self._clock = sources, clock

@@ -111,8 +111,8 @@ def collect_node_info(
     site: str,
     pools: tuple[str, ...],
     dedicated: bool,
-    priority: str = "",
-    sandbox: str = "",
+    priority: str = "",  # Describes how task priority is lowered.
+    sandbox: str = "",  # Describes the sandbox mechanism.
 ) -> NodeInfo:
     """Return this node's inventory. `speed` is that of a full core and is scaled by the CPU share."""
     versions = local_versions()

@@ -77,7 +77,7 @@ def build_process_list(
     now
         Unix timestamp.
     task_keys
-        The key of each task process, or an empty string for a warm process.
+        The key of each task process, or an empty string for a warm process, which waits for a task.
     worker_pids
         The Dask worker and its sandbox wrappers. The wrappers are omitted.
     duty_cycles

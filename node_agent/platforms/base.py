@@ -23,7 +23,7 @@ ActivitySource = Callable[[], str]
 """Describes user activity other than input, such as a video call. Returns an empty string if there is none."""
 
 SCREEN_KEPT_ON = "a video, call or presentation is keeping the screen on"
-DEDICATED_NICE, SHARED_NICE = 5, 19
+DEDICATED_NICE, SHARED_NICE = 5, 19  # A dedicated machine has no interactive owner to yield to.
 
 # The agent repeats a suspension with every sample, which would flood the log.
 _warn_once = lru_cache(logging.getLogger(__name__).warning)
@@ -152,7 +152,7 @@ class ServiceConfig:
     """Whether the service is system-wide and runs as `user`. Requires systemd."""
     user: str = ""
     launcher: str = ""
-    """The ``mesh`` script of a managed installation, which starts the active version. Overrides `python`."""
+    """The ``mesh`` script of a managed installation (see `deploy.install`). Overrides `python`."""
 
     @property
     def command(self) -> list[str]:

@@ -1,4 +1,4 @@
-"""User activity detection and the agent service on macOS."""
+"""User activity detection and the agent service on macOS. `platforms.base` defines input and activity sources."""
 
 from __future__ import annotations
 

@@ -14,7 +14,7 @@ from computemesh.node_agent.platforms import macos, windows
 from computemesh.node_agent.platforms.base import ServiceConfig, ServiceDefinition
 from computemesh.node_agent.platforms.linux import systemd
 
-CommandRunner = Callable[[Sequence[str]], tuple[int, str]]
+CommandRunner = Callable[[Sequence[str]], tuple[int, str]]  # The signature of `run_command`.
 
 
 def run_command(command: Sequence[str]) -> tuple[int, str]:

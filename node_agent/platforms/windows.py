@@ -28,7 +28,7 @@ NOTIFICATION_STATES = {
 
 
 class WindowsProcessBackend(ProcessBackend):
-    """Uses psutil instead of nice values and signals."""
+    """Uses psutil instead of nice values and signals. `ProcessBackend` documents the methods."""
 
     def lower_own_priority(self, dedicated: bool) -> None:
         import psutil
@@ -45,7 +45,7 @@ class WindowsProcessBackend(ProcessBackend):
 
 
 class WindowsDesktop(Desktop):
-    """Monitors the session that this process belongs to."""
+    """Monitors the session that this process belongs to. `platforms.base` defines input and activity sources."""
 
     def open_input_sources(self) -> list[InputSource]:
         return [_get_input_age]

@@ -63,11 +63,11 @@ class BandwidthLimiter:
     def __init__(
         self, read_bytes: Callable[[], int] = _read_interface_bytes, clock: Callable[[], float] = time.monotonic
     ) -> None:
-        self._read_bytes, self._clock = read_bytes, clock
+        self._read_bytes, self._clock = read_bytes, clock  # `read_bytes` returns the machine's total traffic so far.
         self.rate = math.inf
         self._program: EbpfRateLimiter | None = None
         self._cgroup: Path | None = None
-        self._debt = 0.0
+        self._debt = 0.0  # Bits transferred in excess of the limit.
         self._exceeded_since: float | None = None
         self._owner_active = False
         self._last_reading = self._last_owner_reading = (clock(), 0)

@@ -32,8 +32,8 @@ async def duty_cycle(
     fraction: float,
     bandwidth_exceeded: Callable[[], bool] = lambda: False,
     suspended: Callable[[], bool] = lambda: False,
-    tree: Callable[[int], Iterable[int]] = walk_tree,
-    send: Callable[[int, int], None] = os.kill,
+    tree: Callable[[int], Iterable[int]] = walk_tree,  # Yields a PID and its descendants.
+    send: Callable[[int, int], None] = os.kill,  # Takes a PID and a signal.
 ) -> None:
     """Let the process tree of `root` run for `fraction` of the time, and not at all while `bandwidth_exceeded`.
 

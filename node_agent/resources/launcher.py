@@ -23,8 +23,8 @@ class LaunchConfig(msgspec.Struct, frozen=True):
 
     parent_pid: int
     lower_priority: bool
-    dedicated: bool
-    confinement: Confinement | None
+    dedicated: bool  # Whether the machine has no interactive owner to yield to.
+    confinement: Confinement | None  # The permissions in the sandbox, or None without a sandbox.
 
 
 def _main(command: list[str]) -> None:

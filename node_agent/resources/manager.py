@@ -94,7 +94,8 @@ class ResourceManager:
     cgroup_name
         Name of the cgroup to create. It must end in the agent's PID, by which stale cgroups are recognized.
     sandbox, allocation
-        Isolation and limits. Two managers must not share a sandbox's work directory.
+        Isolation and limits. A sandbox's `layer` is its mechanism, such as bubblewrap.
+        Two managers must not share a sandbox's work directory.
     dedicated
         Whether the machine has no interactive user, so that the command needs no idle priority.
     report
@@ -298,7 +299,7 @@ class ResourceManager:
         self.throttle.start(root, self.allocation.cpu.thread_speed if self.cpu_duty_cycling else 1.0)
 
     def enforce(self, members: list[TrackedProcess], owner_present: bool) -> None:
-        """Enforce the memory limit on `members`, and keep one core free while the owner is present."""
+        """Enforce the memory limit on the processes `members`, and keep one core free while the owner is present."""
         if (root := self.pid) is None:
             return
         self._suspend_remaining()  # a fork that was in progress escapes the first SIGSTOP

@@ -15,7 +15,7 @@ RETIRE_TIMEOUT = 5.0
 class WorkerExit(IntEnum):
     """Exit codes of the worker process. Any other code is a crash."""
 
-    RETIRED = 0
+    RETIRED = 0  # The agent asked the worker to leave.
     START_FAILED = 3
     SCHEDULER_LOST = 4
     DISK_FULL = 5
@@ -26,11 +26,11 @@ class WorkerConfig(Message, frozen=True, tag="worker-config"):
 
     name: str
     scheduler: str
-    host: str
+    host: str  # The IP address to listen on.
     nthreads: int
     memory_limit: int
     max_spill: int
-    """0 means unlimited."""
+    """Limit for results that Dask spills to disk. 0 means unlimited."""
     local_directory: str
     identity_directory: str
     credentials: Credentials | None

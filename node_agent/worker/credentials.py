@@ -28,7 +28,7 @@ class CredentialBroker:
 
     def __init__(self, worker: Worker) -> None:
         self.worker = worker
-        self._homes: dict[Key, Path] = {}
+        self._homes: dict[Key, Path] = {}  # The directory with each task's credentials.
 
     def request(self, key: Key, signing_request: bytes, directory: str) -> bytes:
         """Forward a task's signing request to the scheduler and return the response as JSON. This call blocks.
@@ -72,8 +72,8 @@ class Credentials:
     """A node's identity as the agent sends it to a sandboxed worker. The certificates and the key are PEM text."""
 
     name: str
-    driver: str
-    authority: str
+    driver: str  # The driver's ``host:port``.
+    authority: str  # The CA certificate.
     certificate: str
     key: str
 

@@ -1,4 +1,7 @@
-"""Worker RPCs that let the scheduler compare the results of replicas without deserializing them."""
+"""Worker RPCs that let the scheduler compare the results of replicas without deserializing them.
+
+*Replicas* are runs of one task on several nodes. The task's ``quorum`` option says how many results must agree.
+"""
 
 from __future__ import annotations
 

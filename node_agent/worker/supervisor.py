@@ -55,7 +55,7 @@ class WorkerSupervisor:
         identity: Identity,
         resources: ResourceManager,
         output: OutputLog,
-        report: Callable[[NodeEvent], None],
+        report: Callable[[NodeEvent], None],  # Sends an event to the driver.
         random: Random,
     ) -> None:
         self._identity, self._resources, self._output, self._report = identity, resources, output, report
@@ -89,7 +89,7 @@ class WorkerSupervisor:
     def set_scheduler(self, address: str) -> None:
         """Set the scheduler's address, and restart the worker if it changed. Empty means temporarily unknown."""
         if not address:
-            # The worker continues, because a restarted driver may adopt the same scheduler.
+            # The worker continues, because a restarted driver may reconnect to the same scheduler.
             self._scheduler_known.clear()
             return
         changed, self._scheduler = address != self._scheduler, address

@@ -17,7 +17,7 @@ they can be frozen at any time, even within a frame:
     output messages carry their offset and responses carry a request ID.
 ``generation.OFFSET.ID``
     An empty file that marks a restore from a snapshot. From that offset on, the restored process may write different
-    data than the original did.
+    data than the original did. The data between two restores is one *generation*.
 """
 
 from __future__ import annotations

@@ -41,6 +41,7 @@ if TYPE_CHECKING:
     from distributed import Client
 
 Send = Callable[[FrameKind, Sequence[Buffer]], None]
+"""Sends a frame, which is a message of several parts, to the worker. `channel.FrameKind` lists the parts."""
 
 
 class CheckpointClient:

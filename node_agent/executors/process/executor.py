@@ -1,6 +1,7 @@
 """The ``process`` executor of a Dask worker. Unlike a thread, a task process can be interrupted or killed.
 
 To *adopt* a migrated or restored process is to use it for its task instead of starting a new one.
+A *warm* process is started in advance and waits for a task. A *frame* is a message to or from a task process.
 """
 
 from __future__ import annotations

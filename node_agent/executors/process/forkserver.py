@@ -34,7 +34,7 @@ from computemesh.node_agent.platforms.processes import (
 )
 from computemesh.sandbox.confinement import Confinement, confine_task_process
 
-FORK, PRELOAD_DEFERRED = b"f", b"p"
+FORK, PRELOAD_DEFERRED = b"f", b"p"  # `preload.DEFERRED_GROUP` explains deferred modules.
 CLEANUP_TIMEOUT = 10.0
 
 

@@ -4,6 +4,7 @@ The agent starts these processes in containers and restores them after a migrati
 them through a file channel. Signals go through the agent, because only the agent knows the PIDs.
 
 To *adopt* a migrated or restored process is to use it for its task instead of starting a new one.
+A *frame* is one message. The `channel` module describes frames, the file channel and generations.
 """
 
 from __future__ import annotations
@@ -62,7 +63,7 @@ class MigratableProcess:
         self.channel: WorkerFileChannel
         self.started, self.exited = threading.Event(), threading.Event()
         self.exit_code: int | None = None
-        self.cpu = 0.0
+        self.cpu = 0.0  # CPU seconds used on this node. Set when the process exits.
         self.error = ""
         """Why the process failed to start or left this node. Empty if it exited by itself."""
         self._send_lock = threading.Lock()

@@ -2,6 +2,7 @@
 
 The only argument is the channel directory, which has the same path on every node. The caller is responsible for
 `create_channel_files` and for the sandbox.
+The *channel* is the set of files through which the process communicates with its worker.
 """
 
 from __future__ import annotations

@@ -46,6 +46,7 @@ class LogForwarder:
     """Wraps the writes to stdout and stderr, and periodically passes the task's log to `emit`.
 
     Each message holds the whole tail and replaces the previous one, so a migration cannot duplicate lines.
+    `emit` takes a Dask event topic and a message, and sends them to the worker.
     """
 
     def __init__(self, emit: Callable[[str, Mapping[str, object]], None]) -> None:
@@ -67,7 +68,7 @@ class LogForwarder:
                 # Python makes empty writes while a thread shuts down, when it is too late to start a timer.
                 return written
             self._tail.add(text)
-            # A forked child would corrupt its parent's frames.
+            # A forked child would corrupt its parent's messages to the worker.
             if self._timer is None and os.getpid() == self._pid:
                 self._timer = threading.Timer(FLUSH_INTERVAL, self.flush)
                 self._timer.daemon, self._timer.name = True, "computemesh-task-logs"

@@ -1,6 +1,7 @@
 """The worker plugin that installs the process executor and checkpoint storage.
 
 To *adopt* a migrated or restored process is to use it for its task instead of starting a new one.
+A *warm* process is started in advance and waits for a task.
 """
 
 from __future__ import annotations

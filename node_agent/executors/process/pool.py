@@ -1,4 +1,7 @@
-"""Pools of idle task processes: newly forked ones, and used ones that wait for a related task."""
+"""Pools of idle task processes: newly forked ones, and used ones that wait for a related task.
+
+A *warm* process is started in advance and waits for a task. A *frame* is one message (see `channel`).
+"""
 
 from __future__ import annotations
 
@@ -37,7 +40,7 @@ MAX_START_FAILURES = 3
 SOCKET_BUFFER_SIZE = 1 << 20
 """Bytes. Exceeds the system default to speed up large results."""
 REUSE_TIMEOUT = 0.5
-"""Seconds that a used process waits for the next task of its reuse group."""
+"""Seconds that a used process waits for the next task of its reuse group (tasks that may share a process)."""
 
 
 @dataclass(eq=False)

@@ -1,6 +1,7 @@
 """PID 1 of a container: fork the task process and wait for it.
 
 The task cannot be PID 1 itself, because PID 1 ignores most signals and inherits all orphans.
+A *container* is the set of namespaces in which one migratable task runs (see `mounts`).
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 It takes the process name as its argument and a JSON `ContainerConfig` on stdin, and prints ``{"pid": ...}`` or
 ``{"error": ...}``. When it exits, the helper becomes the container's parent.
 
-The helper is the root process that runs CRIU for an agent.
+The helper is the root process that runs CRIU for an agent. A container isolates one migratable task (see `mounts`).
 """
 
 from __future__ import annotations

@@ -2,6 +2,7 @@
 
 CRIU runs as root and restores any credentials and mounts that the images specify. The result must match a container
 started on this node. The ``find_*`` functions describe the first violation, or return an empty string.
+*Images* are the files in which CRIU saved the process. A *container* isolates one migratable task (see `mounts`).
 """
 
 from __future__ import annotations

@@ -45,7 +45,7 @@ def install(directory: Path | None = None, echo: Callable[[str], None] = lambda 
     target = directory or get_install_directory()
     target.parent.mkdir(parents=True, exist_ok=True)
     mirror = _find_mirror()
-    echo(f"Fetching CRIU from {mirror} ({SUITE}) into {target}")
+    echo(f"Fetching CRIU from {mirror} ({SUITE}) into {target}")  # `echo` prints a message for the user.
     with tempfile.TemporaryDirectory(prefix=".criu-", dir=target.parent) as temporary:
         staging = Path(temporary, "staging")
         for package in _download_packages(Path(temporary, "apt"), mirror):

@@ -1,4 +1,7 @@
-"""Run the ``criu`` command. Failures raise `MigrationError` with the reason from CRIU's log."""
+"""Run the ``criu`` command. Failures raise `MigrationError` with the reason from CRIU's log.
+
+`images` is the directory of a dump's files. `externals` maps each bind mount's path in the container to its host path.
+"""
 
 from __future__ import annotations
 

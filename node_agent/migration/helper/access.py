@@ -1,4 +1,7 @@
-"""Decide who may use the migration service, and restrict the containers that unprivileged agents request."""
+"""Decide who may use the migration service, and restrict the containers that unprivileged agents request.
+
+The helper is the root process that runs CRIU for an agent. A container isolates one migratable task.
+"""
 
 from __future__ import annotations
 

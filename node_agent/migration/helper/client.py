@@ -3,6 +3,7 @@
 The service forks one root process per connection, the *helper*, which runs CRIU. To migrate a process, the source calls
 `inspect` and `send`. The target calls `prepare`, `check`, `receive`, `restore` and `release`. The *manifest* lists the
 requirements that the target must meet.
+With *post-copy*, the process resumes on the target before its memory has arrived.
 """
 
 from __future__ import annotations
@@ -50,7 +51,7 @@ class HelperClient:
     privileged
         Whether to authenticate as root. The helper then uses the directories in `container` without checks.
     on_ready, on_task_exit, on_close
-        Callbacks, which run in a background thread.
+        Called in a background thread when the session opens, a task process exits, and the session ends.
     """
 
     def __init__(

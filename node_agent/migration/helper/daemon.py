@@ -1,4 +1,4 @@
-"""Main process of the migration service: accept connections and fork a helper for each.
+"""Main process of the migration service: accept connections and fork a *helper*, which runs CRIU, for each.
 
 ``mesh doctor --enable-migration`` installs the service. It runs in the foreground until SIGTERM or SIGINT, so a host
 without systemd can start it from any process manager::

@@ -1,4 +1,4 @@
-"""Install and uninstall the migration service.
+"""Install and uninstall the migration service, the root daemon that runs CRIU for this machine's agents.
 
 Code that runs as root must not be writable by other users. The service therefore runs from a root-owned copy of the
 modules that it imports, with a root-owned Python interpreter.

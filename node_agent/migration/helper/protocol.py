@@ -1,4 +1,4 @@
-"""Messages between an agent and its migration helper."""
+"""Messages between an agent and its migration helper, the root process that runs CRIU for it."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from computemesh._version import __version__
 from computemesh.protocol.base import Message
 
 MAX_MESSAGE_SIZE = 2**17
-"""Limit in bytes. Manifests and snapshots are passed as file descriptors."""
+"""Limit in bytes. Manifests (a process's requirements) and snapshots are passed as file descriptors."""
 
 
 class OpenSession(Message, frozen=True, tag="open-session"):
@@ -66,7 +66,7 @@ class TaskRequest(Message, frozen=True, tag="task-request"):
     name: str
     argument: str = ""
     """The new name for RENAME, the target's nonce for SEND, or the snapshot ID for SNAPSHOT."""
-    post_copy: bool = False
+    post_copy: bool = False  # Whether the process resumes on the target before its memory has arrived.
 
 
 class Inspection(msgspec.Struct, frozen=True):
@@ -82,7 +82,7 @@ class RestoredProcess(msgspec.Struct, frozen=True):
     """Result of RESTORE."""
 
     pid: int
-    fault_handler_pid: int
+    fault_handler_pid: int  # The process that loads the restored memory on demand.
 
 
 class HelperReady(Message, frozen=True, tag="helper-ready"):

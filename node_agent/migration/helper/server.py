@@ -4,6 +4,7 @@ The agent is treated as an attacker. Its requests contain validated task names, 
 no access to the CRIU images. `HelperClient` documents the operations.
 
 See `computemesh.node_agent.migration` for the terms *helper*, *manifest* and *post-copy*.
+`transfer.hmac` explains the signatures and the *nonce*.
 """
 
 from __future__ import annotations

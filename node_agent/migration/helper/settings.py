@@ -1,4 +1,4 @@
-"""Paths, settings and file permissions of the migration service."""
+"""Paths, settings and file permissions of the migration service, which forks one root *helper* per agent."""
 
 from __future__ import annotations
 

@@ -6,7 +6,7 @@ It replaces ``criu lazy-pages`` and uses the same protocols (``criu/uffd.c`` and
 CRIU fetches one page per fault, which takes minutes per gigabyte. This handler fetches the surrounding chunk and
 prefetches the remaining memory.
 
-The helper is the root process that runs CRIU for an agent.
+The helper is the root process that runs CRIU for an agent. *Images* are the files of a CRIU dump.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ PS_IOV_GET, PS_IOV_CLOSE = 7, 0x1023  # Commands of CRIU's page server.
 PAGE_REQUEST = struct.Struct("=I4xQQQ")
 """Command, page count, address and PID. A response starts with the same header."""
 
-MIN_CHUNK_SIZE, MAX_CHUNK_SIZE = 64 << 10, 1 << 20
+MIN_CHUNK_SIZE, MAX_CHUNK_SIZE = 64 << 10, 1 << 20  # Bytes. A chunk is a range of pages that is fetched at once.
 TARGET_LATENCY = 0.003
 """Seconds that fetching one chunk should take. A page fault may have to wait that long."""
 COMPLETE = b"1"
@@ -55,7 +55,7 @@ UFFDIO_COPY, UFFDIO_ZEROPAGE, UFFDIO_WAKE = 0xC028AA03, 0xC020AA04, 0x8010AA02
 class AddressSpace:
     """The memory of one restored process, or of a child that it forked during the transfer."""
 
-    uffd: int
+    uffd: int  # The userfaultfd.
     image_pid: int
     """The PID under which the memory was dumped."""
     image: MemoryImage

@@ -2,7 +2,7 @@
 
 The protocol has no authentication or encryption, so CRIU gets one end of a socket pair instead of a TCP port.
 
-The helper is the root process that runs CRIU for an agent.
+The helper is the root process that runs CRIU for an agent. `transfer.stream` defines *records*.
 """
 
 from __future__ import annotations

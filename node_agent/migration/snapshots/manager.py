@@ -3,6 +3,7 @@
 Taking and replicating snapshots is cancelled as soon as the owner needs the machine.
 
 The helper is the root process that runs CRIU for an agent.
+A *snapshot* is a stored CRIU dump of a task process. Its *manifest* lists the requirements for restoring it.
 """
 
 from __future__ import annotations

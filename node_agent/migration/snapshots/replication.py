@@ -9,6 +9,7 @@ Replication is incremental::
                                       <-    acknowledgment
 
 See `computemesh.node_agent.migration` for the terms *manifest* and *adopt*.
+`store` defines *blocks*, *extents* and the *index*.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 A snapshot contains the records that a migration would send (see `transfer.archive`). The snapshots in a store share one
 file of blocks, so each needs space only for changed data. A snapshot's index lists the blocks of each record, with
-hashes to detect corruption.
+hashes to detect corruption. Its *manifest* lists the requirements for restoring the process.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ class IndexEntry(msgspec.Struct, frozen=True, array_like=True):
 
     kind: bytes
     name: bytes
-    number: int
+    number: int  # A file offset or a file mode, depending on `kind`.
     size: int
     data: bytes = b""
     """Small records are stored inline and have no extents."""

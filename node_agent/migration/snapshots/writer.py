@@ -3,7 +3,7 @@
 Hashing runs outside the agent, so that the agent stays responsive to the owner and can cancel the snapshot at once.
 The agent sends `BeginSnapshot`, `StoreFiles` and `StoreMemory` over the standard streams, in this order.
 
-The helper is the root process that runs CRIU for an agent.
+The helper is the root process that runs CRIU for an agent. `store` defines *records*, *blocks* and *extents*.
 """
 
 from __future__ import annotations
@@ -43,8 +43,8 @@ class BeginSnapshot(Message, frozen=True, tag="begin"):
     """Inherited socket that the helper writes to."""
     quota: int
     """Maximum number of new bytes to store."""
-    dedicated: bool
-    manifest: str
+    dedicated: bool  # Whether the machine has no interactive owner to yield to.
+    manifest: str  # The requirements for restoring the process, as JSON.
 
 
 class StoreFiles(Message, frozen=True, tag="store-files"):

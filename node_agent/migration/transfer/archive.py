@@ -3,7 +3,7 @@
 Received records are untrusted. Paths must stay inside the task directory, and symlinks are created last so that nothing
 is written through them. Transfer failures raise `MigrationError`.
 
-See `computemesh.node_agent.migration` for the term *post-copy*.
+See `computemesh.node_agent.migration` for the term *post-copy*. `stream` defines *records*.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ from computemesh.node_agent.migration import MigrationError
 from computemesh.node_agent.migration.transfer.stream import RecordStream
 from computemesh.node_agent.platforms.linux.namespaces import punch_hole
 
-MANIFEST = "manifest.json"
-CHUNK_SIZE = 4 << 20
+MANIFEST = "manifest.json"  # Lists the requirements for restoring the process.
+CHUNK_SIZE = 4 << 20  # A chunk is the part of a file that one record carries.
 POLL_INTERVAL = 0.003
 """Seconds between checks for new image data during a dump."""
 PAGES_PATTERN = re.compile(r"pages-\d+\.img")

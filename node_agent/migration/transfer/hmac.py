@@ -6,7 +6,7 @@ each transfer with an HMAC. The target's helper chooses a nonce for the key, whi
 A stored snapshot has no target yet and uses a separate key. To restore it, a helper verifies that signature and signs
 the records again for the target (see `snapshots.store.replay`).
 
-See `computemesh.node_agent.migration` for the terms *helper* and *post-copy*.
+See `computemesh.node_agent.migration` for the terms *helper* and *post-copy*. `stream` defines *records*.
 """
 
 from __future__ import annotations

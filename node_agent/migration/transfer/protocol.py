@@ -19,6 +19,7 @@ With post-copy, the handoff comes first, because the restore already needs pages
 Before the handoff, the source may resume its copy at any time. After it, both nodes wait for the scheduler.
 
 See `computemesh.node_agent.migration` for the terms *helper*, *manifest* and *post-copy*.
+The *handoff* is the message with which the source gives up control of the process. `hmac` explains the *nonce*.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """Relay signed dumps between the local migration helper and another agent, without interpreting them.
 
 See `computemesh.node_agent.migration` for the terms *helper*, *manifest* and *post-copy*.
+`stream` defines *records*, `protocol` the *offer*, and `hmac` the *nonce*.
 """
 
 from __future__ import annotations

@@ -24,7 +24,7 @@ QUOTA_PERIOD_US = 50_000
 """Microseconds. Short enough that a throttled worker still responds to the scheduler promptly."""
 MIN_QUOTA_US = 1000  # the kernel rejects less
 DEDICATED_WEIGHT = 50
-"""Weight on dedicated nodes, relative to the default of 100. Other nodes use the minimum."""
+"""Weight on dedicated nodes (no interactive owner), relative to the default of 100. Other nodes use the minimum."""
 CONTROLLERS = ("cpu", "memory", "io", "pids")
 """Only ``cpu`` is required."""
 REMOVE_TIMEOUT = 2.0
@@ -76,7 +76,7 @@ class Cgroup:
 
     def __init__(self, directories: tuple[Path, ...], has_quota: bool) -> None:
         self.directories = directories
-        self.has_quota = has_quota
+        self.has_quota = has_quota  # Whether the kernel enforces a CPU limit.
         self._boosted: list[Path] = []
 
     def add(self, root: int) -> None:

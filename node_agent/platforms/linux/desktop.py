@@ -1,4 +1,4 @@
-"""User activity detection on Linux."""
+"""User activity detection on Linux. `platforms.base` defines input and activity sources."""
 
 from __future__ import annotations
 

@@ -61,6 +61,7 @@ class InputDevices:
     """Input source for keyboards, mice and touch devices. Raises `OSError` if none is readable.
 
     Before the first event, the input age is the age of this object if `counts_from_start` is set, otherwise None.
+    An *input source* is a callable that returns the *input age*: the seconds since the last input.
     """
 
     def __init__(

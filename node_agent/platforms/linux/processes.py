@@ -22,7 +22,7 @@ _IOPRIO_SYSCALL = {"x86_64": 251, "aarch64": 30, "riscv64": 30, "ppc64le": 273, 
 
 
 class LinuxProcessBackend(ProcessBackend):
-    """Reads /proc directly, which is faster than psutil."""
+    """Reads /proc directly, which is faster than psutil. `ProcessBackend` documents the methods."""
 
     def set_parent_death_signal(self, signum: int) -> None:
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signum, 0, 0, 0)
@@ -35,7 +35,7 @@ class LinuxProcessBackend(ProcessBackend):
         # With autogrouping, nice and SCHED_IDLE apply only within a session, so lower the session's priority too.
         with warn_on_failure("lower the session's CPU priority"), contextlib.suppress(FileNotFoundError):
             Path("/proc/self/autogroup").write_text(str(DEDICATED_NICE if dedicated else SHARED_NICE), "ascii")
-        if dedicated:
+        if dedicated:  # No interactive owner needs the machine.
             return
         with warn_on_failure("switch to idle CPU priority"):
             os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))

@@ -1,4 +1,7 @@
-"""Discovers X servers, and queries their idle time and fullscreen state through Xlib."""
+"""Discovers X servers, and queries their idle time and fullscreen state through Xlib.
+
+An *input source* is a callable that returns the seconds since the last user input.
+"""
 
 from __future__ import annotations
 
