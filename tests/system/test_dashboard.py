@@ -494,7 +494,7 @@ def test_routes_require_login_and_role(lab: JupyterLab, mesh: MeshHarness):
             user.get(f"/v1/plots/{path}")
     node = DriverClient(load_identity(mesh.directory / "desk" / "node"))
     for path in paths:
-        with pytest.raises(RequestRejectedError, match="requires the admin role"):
+        with pytest.raises(RequestRejectedError, match="requires the admin or user role"):
             node.get(f"/v1/{path}")
 
 
