@@ -1,6 +1,7 @@
 """Connects the migration manager to the worker and to the resource manager.
 
-The helper is the root process that runs CRIU for an agent.
+The *helper* is the root process that the migration service forks to run CRIU for this agent.
+`manager.unprivileged` means that the agent itself does not run as root.
 """
 
 from __future__ import annotations

@@ -4,6 +4,9 @@ Two copies of a process never run at the same time. Until the handoff (see `tran
 copy after any failure. After the handoff, both copies stay suspended until the scheduler chooses one.
 
 See `computemesh.node_agent.migration` for the terms *helper*, *manifest*, *adopt* and *post-copy*.
+The *handoff* is the message with which the source gives up the right to resume its copy.
+`ManagedProcess` describes the state of a copy, such as `held`, `arrived` and `last_status`.
+The *nonce* is a random value from the target. The signature of a dump covers it, which prevents replays.
 """
 
 from __future__ import annotations

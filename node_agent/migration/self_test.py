@@ -41,6 +41,7 @@ with socket.socket() as server:
             file.write(str(time.monotonic()))
         time.sleep(0.005)
 """
+"""Code of the test process. It shows that it is running by rewriting ``../out``, which is its `OUTBOX_FILE`."""
 HEARTBEAT_TIMEOUT = 10.0
 
 

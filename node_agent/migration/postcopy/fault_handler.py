@@ -7,6 +7,8 @@ CRIU fetches one page per fault, which takes minutes per gigabyte. This handler 
 prefetches the remaining memory.
 
 The helper is the root process that runs CRIU for an agent. *Images* are the files of a CRIU dump.
+A *span* is a range of current addresses. Its `origin` is its start address at the time of the dump.
+The two addresses differ if the process has remapped the memory. Images and the page server use the origin.
 """
 
 from __future__ import annotations
