@@ -1,6 +1,6 @@
 """The scheduler's sandbox: a stricter variant of the worker's, because it runs next to the driver's keys.
 
-A *layer* is a sandbox mechanism, such as bubblewrap or Landlock.
+A *layer* is a sandbox mechanism, such as bubblewrap or Landlock. A *confinement* lists a process's permissions.
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ class SchedulerSandbox(Sandbox):
             readable=(*worker.readable, "/proc"),
             writable=worker.writable if namespaces else (str(self.work / "home"),),
             devices=_DEVICES,
-            strict=True,
+            strict=True,  # Also apply `seccomp.deny_host_access`.
             namespaces=namespaces,
         )
 
@@ -176,6 +176,7 @@ def _create_template(machine: SandboxSupport, home: Path, secrets: Iterable[Path
     data = (*configured_directories("read"), *configured_directories("write"))
     paths = [Path(os.path.abspath(path)) for path in (*modules, *data) if path]  # noqa: PTH100
     paths = [path for path in paths if os.access(path, os.R_OK) and not contains_user_home(path)]
+    # A directory that contains a private path is *split*: it is replaced by its other entries.
     system, split_system = exclude(SYSTEM, private)
     python, split_python = exclude(paths, private)
     readable: list[Path] = []
@@ -194,7 +195,7 @@ def _create_template(machine: SandboxSupport, home: Path, secrets: Iterable[Path
         detached=True,
         system=tuple(map(str, system)),
         readable=tuple(map(str, readable)),
-        listable=tuple(map(str, split_system + split_python)),
+        listable=tuple(map(str, split_system + split_python)),  # Python must list a directory to import from it.
     )
 
 

@@ -10,7 +10,7 @@ from computemesh.exceptions import RequestRejectedError
 class EnrollHandler(ApiHandler):
     """``/v1/enroll``."""
 
-    allowed_roles = None
+    allowed_roles = None  # Allows anonymous access.
 
     def post(self) -> None:
         """Exchange a token for a certificate."""

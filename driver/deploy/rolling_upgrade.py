@@ -182,6 +182,7 @@ class UpgradeService:
         """Wait until the node is connected, and either has a worker or is not sharing. Return False on timeout."""
         runtime = self._nodes.registry.runtime(name)
         for _ in range(int(self._timeouts.ready / self._timeouts.poll_interval)):
+            # The agent reports `worker`. The scheduler reports `registered_worker`. `harvest` is the availability.
             has_worker = runtime.worker and runtime.registered_worker and not runtime.rejection_reason
             if runtime.connected and (has_worker or runtime.harvest is not HarvestState.AVAILABLE):
                 return True

@@ -5,7 +5,7 @@ nodes hash the mapped files. Its CPU check ignores features such as FMA, which n
 
 The ``find_*`` functions return a reason for the user, or an empty string if the check passes.
 
-The helper is the root process that runs CRIU for an agent.
+The helper is the root process that runs CRIU for an agent. `container.mounts` describes a task's *container*.
 A *dump* is a process's state, saved as CRIU *image* files. It moves from the *source* node to the *target* node.
 """
 
@@ -276,7 +276,7 @@ class ManifestBuilder:
             raise MigrationError(reason)
         paths = {path for member in pids for path in _list_mapped_files(member)}
         paths |= {file.link for file in files if file.link.startswith("/") and not file.link.endswith(" (deleted)")}
-        memory = sum(read_pss(member) or 0 for member in pids)
+        memory = sum(read_pss(member) or 0 for member in pids)  # PSS divides shared pages among their users.
         uses_gpu = any(file.link.startswith(GPU_DEVICES) for file in files)
         if uses_gpu:
             memory += cuda.get_memory_usage(pids)
@@ -290,7 +290,7 @@ class ManifestBuilder:
     def describe_host(self, required: Manifest) -> Manifest:
         """Return this host's manifest, with hashes of the files in `required`."""
         disk = os.statvfs(self.container.tasks_directory)
-        # A restore needs twice the process's memory, and only the half for the images must fit in the tmpfs.
+        # A restore needs memory for both the process and its images. `max_image_size` limits only the images.
         memory = min(_get_available_memory(), self.container.max_image_size + required.memory)
         used = sum(scratch.usage(Path(self.container.tasks_directory).parent).values())
         free_disk = min(disk.f_bavail * disk.f_frsize, self.container.disk_limit - used)

@@ -5,7 +5,8 @@ copy after any failure. After the handoff, both copies stay suspended until the 
 
 See `computemesh.node_agent.migration` for the terms *helper*, *manifest*, *adopt* and *post-copy*.
 The *handoff* is the message with which the source gives up the right to resume its copy.
-`ManagedProcess` describes the state of a copy, such as `held`, `arrived` and `last_status`.
+A copy is `held` while a migration or snapshot keeps it suspended. It is `arrived` from its restore until its adoption.
+`registry.ManagedProcess` describes the other fields of a copy.
 The *nonce* is a random value from the target. The signature of a dump covers it, which prevents replays.
 """
 
@@ -148,7 +149,7 @@ class MigrationManager:
                     announcement.set_result(message)
             case TakeSnapshot() | PruneSnapshots():
                 self._snapshots.handle_message(message)
-            case StartMigration(snapshots=snapshots) if snapshots:
+            case StartMigration(snapshots=snapshots) if snapshots:  # Restore a process that has exited.
                 self._snapshots.handle_message(message)
             case StartMigration():
                 self.registry.create_task(self._migrate(message))
@@ -318,6 +319,7 @@ class MigrationManager:
     def _can_post_copy(self, inspection: Inspection, request: StartMigration) -> bool:
         if inspection.uses_gpu or not inspection.supports_post_copy or not config.get("agent.post-copy"):
             return False
+        # `request.post_copy` means that the source is expected to stay online until all memory is sent.
         return request.post_copy or inspection.memory < SMALL_PROCESS_SIZE
 
     # Incoming migrations
@@ -359,7 +361,7 @@ class MigrationManager:
     async def _handle_offer(self, stream: RecordStream) -> None:
         self._verify(stream)
         offer = await self.registry.run_in_thread(protocol.receive_offer, stream)
-        if (await self._authorize(offer, stream.peer.name)).snapshot_only:
+        if (await self._authorize(offer, stream.peer.name)).snapshot_only:  # Store the dump without restoring it.
             await self._snapshots.receive_replica(stream, offer)
             return
         self._incoming_names.add(offer.name)

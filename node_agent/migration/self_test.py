@@ -65,7 +65,7 @@ def run(sandbox: Sandbox, refresh: bool = False) -> MigrationSupport:
     """
     if reason := _find_missing_prerequisite():
         raise MigrationError(reason)
-    if sandbox.layer is Layer.OFF:
+    if sandbox.layer is Layer.OFF:  # The layer is the sandbox mechanism, such as bubblewrap.
         raise MigrationError(
             "migration requires the sandbox, which is disabled by computemesh.agent.sandbox. Set it to auto"
         )

@@ -43,7 +43,7 @@ class TaskObserver:
         ws = self._tasks[key].processing_on
         info = self._workers.get(ws.address) if ws is not None else None
         if info is not None:
-            newer = self._placements.newer
+            newer = self._placements.newer  # The history has two generations. `rotate` discards the older one.
             newer[key] = (info.name, info.score_values, info.penalty, metrics.time(), self._policy.candidate_count)
             if len(newer) >= self._placements.generation_size:
                 self._placements.rotate()
@@ -66,7 +66,7 @@ class TaskObserver:
         self._speeds.observe(prefix.name, info.name, seconds)
         self.runtime_observed(prefix.name, seconds)
         self._speeds_changed = True
-        if self._registry.heterogeneous:
+        if self._registry.heterogeneous:  # The nodes differ in speed.
             # Dask's average is biased toward the node that finished last. This estimate is normalized by node speed.
             task_state.set_expected_duration(ts, self._speeds.work[prefix.name].value / self._registry.mean_speed)
         return seconds

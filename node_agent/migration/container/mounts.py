@@ -3,7 +3,7 @@
 The container exposes no more than the worker's sandbox. Its layout is the same on every node, so that paths stay valid
 after a migration: read-only system and Python directories, private /proc, /dev and /dev/shm, and the task directory.
 
-The helper is the root process that runs CRIU for an agent.
+The helper is the root process that runs CRIU for an agent. *Images* are the files of a CRIU dump.
 """
 
 from __future__ import annotations
@@ -121,6 +121,7 @@ def configure_container(
     limits = sandbox.limits
     return ContainerConfig(
         runtime_directory=str(runtime_directory),
+        # `sandbox.root` means that the agent runs as root. `sandbox.work` is the host directory for the worker's files.
         tasks_directory=str(sandbox.work / "tasks") if sandbox.root else agent_tasks_directory(str(runtime_directory)),
         uid=uid,
         worker_gid=os.geteuid() if sandbox.user is None else sandbox.user,

@@ -3,7 +3,7 @@
 The agent is treated as an attacker. Its requests contain validated task names, never paths or process IDs, and it has
 no access to the CRIU images. `HelperClient` documents the operations.
 
-See `computemesh.node_agent.migration` for the terms *helper*, *manifest* and *post-copy*.
+See `computemesh.node_agent.migration` for the terms *helper*, *manifest*, *post-copy* and *fault handler*.
 `transfer.hmac` explains the signatures and the *nonce*.
 """
 
@@ -99,7 +99,7 @@ class HelperServer:
         self._channel, self._container, self._criu = channel, container, criu
         self._key, self._module_command = key, module_command
         self._manifest_builder = compatibility.ManifestBuilder(container, criu)
-        self._lower_priority = container.lower_priority and not container.dedicated
+        self._lower_priority = container.lower_priority and not container.dedicated  # Yield to the machine's owner.
         self._request_slots = threading.BoundedSemaphore(MAX_CONCURRENT_REQUESTS)
         self._post_copy_slots = threading.BoundedSemaphore(MAX_POST_COPY_TRANSFERS)
 
@@ -407,7 +407,7 @@ class HelperServer:
             handler.wait_until_ready()
             externals = mounts.list_external_mounts(self._container, directory)
             pid = runner.restore(self._criu, self._image_directory(name), root, externals, handler.is_healthy)
-            handler.retain_uffds()
+            handler.retain_uffds()  # Keeps missing pages from being read as zeros if the handler dies.
             if violation := verify.find_violation(pid, self._container, directory):
                 raise MigrationError(f"the restored process violates this node's sandbox: it has {violation}")  # noqa: TRY301
         except BaseException as error:

@@ -1,5 +1,6 @@
 """The helper's subprocesses for post-copy: the page server on the source and the fault handler on the target.
 
+A *userfaultfd* (uffd) is a descriptor through which one process handles the page faults of another.
 When a userfaultfd is closed, the kernel fills missing pages with zeros, which would corrupt results. The helper
 therefore holds duplicates of the handler's descriptors. If the handler dies, the task blocks until it is killed.
 

@@ -4,6 +4,7 @@ Taking and replicating snapshots is cancelled as soon as the owner needs the mac
 
 The helper is the root process that runs CRIU for an agent.
 A *snapshot* is a stored CRIU dump of a task process. Its *manifest* lists the requirements for restoring it.
+A snapshot's ID is the `transfer_id` of its request. A process has a `transfer_id` only while it migrates.
 """
 
 from __future__ import annotations

@@ -216,7 +216,7 @@ def replay(records: Iterable[StreamRecord], target: RecordStream, transfer_id: s
             signature = bytes(data)
             break
         stored_hmac.update(kind, name, number, data)
-        if (kind, name) == (FILE, OUTBOX_FILE.encode()):
+        if (kind, name) == (FILE, OUTBOX_FILE.encode()):  # The log of messages from the process to the worker.
             # Mark where the output may start to differ from the original process's (see `executors.process.channel`).
             output_size = int.from_bytes(data[:8], "big")  # The first field of `FILE_METADATA`.
             target.send(FILE, generation_filename(output_size, transfer_id).encode(), 0o644, EMPTY_FILE_METADATA)

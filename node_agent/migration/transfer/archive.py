@@ -3,7 +3,9 @@
 Received records are untrusted. Paths must stay inside the task directory, and symlinks are created last so that nothing
 is written through them. Transfer failures raise `MigrationError`.
 
-See `computemesh.node_agent.migration` for the term *post-copy*. `stream` defines *records*.
+See `computemesh.node_agent.migration` for the terms *image*, *task directory* and *post-copy*.
+`stream` defines *records*. `OUTBOX_FILE` logs the messages from the process to the worker.
+`OFFSET_FILE` holds the position in that log up to which the worker has acknowledged them.
 """
 
 from __future__ import annotations
