@@ -1,5 +1,7 @@
 """Node side of a remote notebook: execute it with nbclient, report progress and save kernel states.
 
+A *state* is a checkpoint of the kernel (see `kernel_state`). A job with a `max_state_size` of 0 saves no states.
+
 Do not import papermill here. It loads its engines during import, which causes a circular import on the node.
 """
 

@@ -407,6 +407,7 @@ class MigrationManager:
                 statistics["downtime"] += time.monotonic() - handoff_time
             self._report_phase(process, "arrived", statistics)
         except Exception as error:
+            # `statistics` arrives with the handoff. It is empty until then.
             if registry.processes.pop(offer.name, None) is not None or statistics:
                 # After a handoff, the source waits for the scheduler, which must learn of the failure.
                 self._report_failure(offer.transfer_id, str(error))

@@ -139,6 +139,7 @@ class SchedulerQueries:
         excluded: list[dict[str, Any]] = []
         possible = False
         for info in self._registry.workers.values():
+            # A node is `capable` if it could run the task once it is idle and available.
             reasons, capable = get_exclusion_reasons(requirement, info.node, info.unschedulable_reasons, info.free)
             if violation := check_allowlist(constraint, info.node):
                 reasons.append(violation)
@@ -257,5 +258,5 @@ def _describe_placement(placement: PlacementRecord) -> dict[str, Any]:
         "scores": score_to_dict(NodeScore(*scores) if scores else None),
         "penalty": round(penalty, 4),
         "time": timestamp,
-        "compared": compared,
+        "compared": compared,  # The number of candidate workers.
     }

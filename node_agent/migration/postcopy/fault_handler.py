@@ -57,7 +57,7 @@ UFFDIO_COPY, UFFDIO_ZEROPAGE, UFFDIO_WAKE = 0xC028AA03, 0xC020AA04, 0x8010AA02
 class AddressSpace:
     """The memory of one restored process, or of a child that it forked during the transfer."""
 
-    uffd: int  # The userfaultfd.
+    uffd: int  # The userfaultfd: a descriptor that reports the process's page faults and accepts its pages.
     image_pid: int
     """The PID under which the memory was dumped."""
     image: MemoryImage
@@ -173,7 +173,7 @@ class FaultHandler:
             space.requested.add(span)
         for span in ranges:
             start_time, length, offset = time.monotonic(), span.end - span.start, space.image.get_offset(span.origin)
-            if offset < 0:
+            if offset < 0:  # The pages are still on the source node.
                 if not self._requests:
                     self._poller.register(self._page_server, select.POLLIN)
                 self._requests.append((space, span.origin, span.origin + length, start_time))
@@ -183,6 +183,7 @@ class FaultHandler:
                 with space.image.file.open("rb", buffering=0) as file:
                     received = os.preadv(file.fileno(), [memoryview(self._buffer)[:length]], offset)
                 if not received:
+                    # The image is truncated. It ends before a page that the dump lists.
                     raise ValueError(f"{space.image.file} is too short")
                 self._install_pages(space, span.origin, span.origin + length, received)
                 self._adapt_chunk_size(length, start_time)
