@@ -18,6 +18,7 @@ from benchmarks._lan import Cluster, MeshCluster, append_log, create_log, read_l
 from benchmarks.result import Direction, Result, median, min_max
 from computemesh.scheduler_plugin.migration.snapshots import MIN_INTERVAL, compute_interval
 from computemesh.testing import wait_for
+from computemesh.testing.migration_service import private_migration_service
 
 NODES = ("one", "two")
 MB = 1 << 20
@@ -222,7 +223,7 @@ def run(quick: bool) -> list[Result]:
             losses.setdefault(mode, []).append(measure_recovery(cluster, client, mode, number, quick))
         return cost, losses
 
-    with start_cluster(LargeMemoryCluster, NODES, threads=1) as cluster:
+    with private_migration_service(), start_cluster(LargeMemoryCluster, NODES, threads=1) as cluster:
         mesh_cluster = cast(LargeMemoryCluster, cluster)
         (pauses, sizes, lost, periods), losses = cluster.with_client(lambda client: measure(mesh_cluster, client))
     size, recovery_interval = f"{sizes[0]:.0f} MB", QUICK_RECOVERY_INTERVAL if quick else RECOVERY_INTERVAL
