@@ -339,7 +339,7 @@ class HelperServer:
     def _receive(self, name: str, post_copy: bool, fd: int | None) -> None:
         if name not in self._checked:
             # The agent must request CHECK, which compares the process's requirements with this node, before RECEIVE.
-            raise MigrationError(f"the manifest of {name} has not been checked")
+            raise MigrationError(f"cannot restore {name} before its compatibility check")
         manifest, nonce = self._checked.pop(name)
         with ExitStack() as stack:
             stream = SignedStream(stack.enter_context(_open_stream(fd)), derive_transfer_key(self._key, nonce, name))

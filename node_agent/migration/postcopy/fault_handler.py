@@ -184,7 +184,7 @@ class FaultHandler:
                     received = os.preadv(file.fileno(), [memoryview(self._buffer)[:length]], offset)
                 if not received:
                     # The image is truncated. It ends before a page that the dump lists.
-                    raise ValueError(f"{space.image.file} is too short")
+                    raise ValueError(f"the memory image {space.image.file} is truncated")
                 self._install_pages(space, span.origin, span.origin + length, received)
                 self._adapt_chunk_size(length, start_time)
 
