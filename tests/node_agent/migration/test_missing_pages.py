@@ -78,7 +78,7 @@ def test_truncated_image_raises(tmp_path: Path) -> None:
     span, pages = AddressRange(0, PAGE_SIZE, 0), tmp_path / "pages-1.img"
     pages.touch()
     image = MemoryImage(pages, [(0, PAGE_SIZE)], [PagemapEntry(span, lazy=True, offset=0)])
-    with socket.socket() as unconnected, pytest.raises(ValueError, match="too short"):
+    with socket.socket() as unconnected, pytest.raises(ValueError, match="is truncated"):
         FaultHandler(unconnected)._fetch(AddressSpace(0, 1, image, RangeSet([span])), 0, PAGE_SIZE)
 
 
