@@ -48,6 +48,7 @@ def test_running_process_is_not_stopped():
     assert is_stopped(busy.pid)
 
 
+@pytest.mark.netns
 @pytest.mark.skipif(sys.platform != "linux" or os.geteuid() != 0, reason="switches to another user")
 def test_denied_suspend_warns_once():
     code = (
