@@ -9,11 +9,11 @@ from __future__ import annotations
 import asyncio
 import socket
 import sys
-import time
 from pathlib import Path
 
 from computemesh.driver.scheduler.supervisor import METRICS_BATCH_INTERVAL, METRICS_BATCH_THRESHOLD
-from computemesh.driver.state.sqlite import Journal
+from computemesh.driver.state.event_log import EventLog
+from computemesh.driver.state.recovery import open_journal
 from computemesh.models.node import NetworkStats, Node, NodeInfo, Sample
 from computemesh.protocol.channel import AsyncChannel
 from computemesh.protocol.scheduler import (
@@ -68,8 +68,7 @@ async def send_node_updates(channel: AsyncChannel, count: int) -> None:
 
 async def main(directory: Path, count: int) -> None:
     """Serve until the scheduler disconnects."""
-    journal = Journal(directory / "journal.sqlite")
-    term = journal.start_term()
+    events = EventLog(open_journal(directory))
     print("ready", flush=True)
     connection = socket.socket(socket.AF_UNIX)
     await async_wait_for(lambda: connection.connect_ex(str(directory / "link")) == 0, "the scheduler's socket")
@@ -78,10 +77,10 @@ async def main(directory: Path, count: int) -> None:
 
     def record(message: SchedulerToDriver) -> None:
         if isinstance(message, SchedulerEvent):
-            journal.append(term, time.time(), message.kind, message.text, message.node, message.data)
+            events.record(message.kind, message.text, message.node, **message.data)
         elif isinstance(message, WorkerUpdate):
             text = f"The worker of {message.node} joined"
-            journal.append(term, time.time(), "worker-joined", text, message.node, {"speed": message.speed})
+            events.record("worker-joined", text, message.node, speed=message.speed)
 
     await channel.serve(record)
     sender.cancel()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import logging
 import time
 from collections.abc import Callable
@@ -26,7 +27,7 @@ from computemesh.driver.nodes.workers import WorkerTracker
 from computemesh.driver.scheduler.service import SchedulerService
 from computemesh.driver.scheduler.supervisor import SchedulerConfig
 from computemesh.driver.state.event_log import EventLog
-from computemesh.driver.state.sqlite import Journal
+from computemesh.driver.state.journal import Journal
 from computemesh.net.api_client import local_versions
 from computemesh.security.credentials import load_identity
 
@@ -45,7 +46,7 @@ class Driver:
         self.auth.renew_local_identities()
         self.identity = load_identity(directory)
 
-        self.usage = UsageStore(directory / "usage.sqlite")
+        self.usage = UsageStore(journal.store, self.auth.get_user_names)
         self.prices = parse_prices(config.get("savings"))
         self._usage_retention = config.get_seconds("savings.retention")
 
@@ -77,7 +78,8 @@ class Driver:
         await self.scheduler.supervisor.start()
         coroutines = (
             _repeat(HEALTH_CHECK_INTERVAL, self.nodes.check_health, self.scheduler.sync_nodes),
-            _repeat(HEALTH_CHECK_INTERVAL, self.usage.flush, self.policy.reload, self.events.snapshot_if_due),
+            _repeat(HEALTH_CHECK_INTERVAL, self._flush_usage),
+            _repeat(HEALTH_CHECK_INTERVAL, self.policy.reload, self.events.snapshot_if_due),
             _repeat(MAINTENANCE_INTERVAL, self._prune_usage, self.events.compact, self.auth.renew_local_identities),
             self.nodes.sites.poll_tags(),
             self.wake_on_lan.run(),
@@ -85,7 +87,7 @@ class Driver:
         self._tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
 
     async def stop(self) -> None:
-        """Stop the background tasks and the scheduler, then close the databases."""
+        """Stop the background tasks and the scheduler, then close the state store."""
         for task in self._tasks:
             task.cancel()
         self.feed.stop()
@@ -93,11 +95,14 @@ class Driver:
         self.workers.stop()
         await self.scheduler.supervisor.stop()
         self.events.record("driver-stopped", "The driver was stopped")
+        await self._flush_usage()
         self.events.close()
-        self.usage.close()
 
-    def _prune_usage(self) -> None:
-        self.usage.prune(time.time() - self._usage_retention)
+    async def _flush_usage(self) -> None:
+        await asyncio.to_thread(self.usage.flush)
+
+    async def _prune_usage(self) -> None:
+        await asyncio.to_thread(self.usage.prune, time.time() - self._usage_retention)
 
 
 async def _repeat(interval: float, *callbacks: Callable[[], object]) -> None:
@@ -106,6 +111,7 @@ async def _repeat(interval: float, *callbacks: Callable[[], object]) -> None:
         await asyncio.sleep(interval)
         for callback in callbacks:
             try:
-                callback()
+                if inspect.isawaitable(result := callback()):
+                    await result
             except Exception:
                 logger.exception("Periodic callback %s failed", callback.__qualname__)

@@ -10,7 +10,7 @@ from tornado import web
 from computemesh.dashboard.bokeh_proxy import PLOT_PAGE_ROUTE, PLOT_SOCKET_ROUTE
 from computemesh.driver.api.base import MAX_BODY_SIZE, ApiHandler, NotFoundHandler
 from computemesh.driver.api.certificates import EnrollHandler, OutdatedEnrollHandler, RenewHandler, RevokeHandler
-from computemesh.driver.api.events import EventsHandler
+from computemesh.driver.api.events import AuditHandler, EventsHandler
 from computemesh.driver.api.install import InstallScriptHandler, UpgradeHandler, WheelHandler
 from computemesh.driver.api.metrics import MetricsHandler
 from computemesh.driver.api.nodes import (
@@ -64,6 +64,7 @@ def create_api_application(driver: Driver, endpoint: DashboardEndpoint | None) -
         (r"/v1/(why|task)", TaskQueryHandler, {"scheduler": scheduler}),
         (r"/v1/(placements|failures)", TaskHistoryHandler, {"scheduler": scheduler}),
         (r"/v1/events", EventsHandler, {"events": events}),
+        (r"/v1/audit", AuditHandler, {"events": events}),
         (r"/v1/savings", SavingsHandler, {"usage": driver.usage, "prices": driver.prices}),
         (r"/v1/upgrade", UpgradeHandler, {"upgrades": driver.upgrades}),
         (r"/metrics", MetricsHandler, {"nodes": nodes, "scheduler": scheduler, "usage": driver.usage}),

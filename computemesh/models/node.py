@@ -168,6 +168,8 @@ class Sample:
     """Length of the interval, measured with the agent's monotonic clock."""
     available: bool = False
     """Whether the node was available and had a worker during the interval."""
+    user_cpu: tuple[tuple[str, float], ...] = ()
+    """The part of `cpu_mesh` used by each mesh user's processes, as pairs of name and percentage."""
 
     @property
     def cpu_owner(self) -> float:

@@ -11,7 +11,7 @@ from typing import Any
 
 from computemesh.driver.accounting.usage import HOUR, Usage, UsageKey
 
-GROUPINGS = ("node", "pool", "site", "day")
+GROUPINGS = ("node", "pool", "site", "day", "user")
 DAY_SECONDS = 86400.0
 
 
@@ -58,6 +58,38 @@ def summarize(rows: Iterable[tuple[UsageKey, Usage]], by: str, prices: Prices) -
             savings[name] += value
     summary = [{by: name, **_build_row(groups[name], savings[name])} for name in sorted(groups)]
     return {"by": by, "currency": prices.currency, "rows": summary, "total": _build_row(total, saved)}
+
+
+def summarize_users(
+    cores_by_user: Mapping[str, float], rows: Iterable[tuple[UsageKey, Usage]], prices: Prices
+) -> dict[str, Any]:
+    """Return one row per user, and the total.
+
+    Parameters
+    ----------
+    cores_by_user : mapping
+        The core-seconds of each user.
+    rows : iterable
+        The usage of the nodes in the same period. The part that belongs to no user forms the row ``-``. It includes
+        all GPU time, which agents do not measure by user.
+    prices : Prices
+        Hourly prices.
+    """
+    summary = {
+        user: {"core_hours_used": cores / HOUR, "gpu_hours_used": 0.0, "saved": cores / HOUR * prices.core_hour}
+        for user, cores in sorted(cores_by_user.items())
+    }
+    columns = ("core_hours_used", "gpu_hours_used", "saved")
+    nodes = summarize(rows, "site", prices)["total"]
+    remainder = {column: max(0.0, nodes[column] - sum(row[column] for row in summary.values())) for column in columns}
+    if any(amount > 1e-6 for amount in remainder.values()):  # ignores rounding errors
+        summary["-"] = remainder
+    return {
+        "by": "user",
+        "currency": prices.currency,
+        "rows": [{"user": user, **row} for user, row in summary.items()],
+        "total": {column: sum(row[column] for row in summary.values()) for column in columns},
+    }
 
 
 def get_groups(key: UsageKey, by: str) -> list[str]:

@@ -1,4 +1,4 @@
-"""Stores the available and used resources of each node per hour.
+"""Stores the available and used resources of each node per hour, and the core time of each user.
 
 Durations come from the agent's monotonic clock. The wall clock only selects the hour.
 
@@ -9,44 +9,25 @@ that increases with each agent start.
 
 from __future__ import annotations
 
-import sqlite3
+import threading
 from collections import defaultdict
-from collections.abc import Iterable
-from contextlib import closing
-from dataclasses import dataclass, fields, replace
+from collections.abc import Callable, Collection, Iterable
+from dataclasses import dataclass, field, fields
 from operator import add, attrgetter
-from pathlib import Path
 
-from computemesh.driver.state.database import IncompatibleSchemaError, open_database
-from computemesh.exceptions import ConfigurationError
+import sqlalchemy as sa
+
+from computemesh.driver.state import schema
+from computemesh.driver.state.store import StateStore, upsert
 from computemesh.models.node import NodeInfo, Sample
+from computemesh.security.credentials import NAME_PATTERN
 
 HOUR = 3600
 MAX_SAMPLE_AGE = 900.0
 """Seconds by which a sample's timestamp may lag the driver's clock and still be trusted."""
-
-SCHEMA_VERSION = 2
-_SCHEMA = """
-CREATE TABLE usage (
-    hour INTEGER NOT NULL,
-    node TEXT NOT NULL,
-    site TEXT NOT NULL,
-    pools TEXT NOT NULL,
-    gpu TEXT NOT NULL,
-    available REAL NOT NULL,
-    cores_available REAL NOT NULL,
-    cores_used REAL NOT NULL,
-    gpus_available REAL NOT NULL,
-    gpus_used REAL NOT NULL,
-    PRIMARY KEY (hour, node, site, pools, gpu)
-) WITHOUT ROWID;
-CREATE TABLE last_samples (
-    node TEXT PRIMARY KEY,
-    incarnation INTEGER NOT NULL,
-    sequence INTEGER NOT NULL
-) WITHOUT ROWID;
-"""
-_SUMS = "SUM(available), SUM(cores_available), SUM(cores_used), SUM(gpus_available), SUM(gpus_used)"
+MAX_USERS_PER_SAMPLE = 256
+FLUSH_BATCH_SIZE = 250
+"""Nodes per transaction. The event loop's writes wait for at most one transaction of a flush."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,24 +58,39 @@ class Usage:
         return Usage(*map(add, _usage_values(self), _usage_values(other)))
 
 
+_USAGE_FIELDS = tuple(item.name for item in fields(Usage))
+_KEY_FIELDS = tuple(item.name for item in fields(UsageKey))
 # These run for every sample, and `dataclasses.astuple` is fifty times slower.
-_usage_values = attrgetter(*(field.name for field in fields(Usage)))
-_key_values = attrgetter(*(field.name for field in fields(UsageKey)))
+_usage_values, _key_values = attrgetter(*_USAGE_FIELDS), attrgetter(*_KEY_FIELDS)
+_SUMS = [sa.func.sum(schema.usage.c[name]) for name in _USAGE_FIELDS]
 
 
 def compute_usage(sample: Sample, info: NodeInfo) -> Usage:
     """Return the usage during one sample. `cpu_mesh` is a percentage of all CPUs, not only of the shared cores."""
     if not sample.available or sample.seconds <= 0:
         return Usage()
-    seconds, cpus = sample.seconds, info.cpus or info.cores
+    seconds, cpus = min(sample.seconds, HOUR), info.cpus or info.cores
     gpus = len(info.gpus)
     return Usage(
         available=seconds,
         cores_available=info.cores * seconds,
-        cores_used=min(info.cores, sample.cpu_mesh / 100 * cpus) * seconds,
+        cores_used=min(info.cores, max(0.0, sample.cpu_mesh) / 100 * cpus) * seconds,
         gpus_available=gpus * seconds,
         gpus_used=sum(min(100.0, gpu.load) / 100 for gpu in sample.gpus[:gpus]) * seconds,
     )
+
+
+def split_by_user(sample: Sample, cores_used: float) -> dict[str, float]:
+    """Divide the core-seconds of a sample among its users. The parts add up to at most `cores_used`.
+
+    The agent is not trusted. Invalid names, percentages that are not positive and excess entries are ignored.
+    """
+    percentages: dict[str, float] = defaultdict(float)
+    for name, percent in sample.user_cpu[:MAX_USERS_PER_SAMPLE]:
+        if percent > 0 and NAME_PATTERN.fullmatch(name):
+            percentages[name] += min(percent, 100.0)
+    total = max(sum(percentages.values()), sample.cpu_mesh)
+    return {name: cores_used * percent / total for name, percent in percentages.items() if cores_used > 0}
 
 
 def build_usage_key(sample: Sample, info: NodeInfo, now: float) -> UsageKey:
@@ -104,109 +100,158 @@ def build_usage_key(sample: Sample, info: NodeInfo, now: float) -> UsageKey:
     return UsageKey(int(timestamp // HOUR) * HOUR, info.name, info.site, ",".join(info.pools), gpu)
 
 
-class UsageStore:
-    """Accumulates samples in memory, and flushes them to SQLite."""
+@dataclass(slots=True)
+class _Heartbeats:
+    """Heartbeat numbers of one connection."""
 
-    def __init__(self, file: Path) -> None:
-        try:
-            self._file, self._database = file, open_database(file, _SCHEMA, SCHEMA_VERSION)
-        except IncompatibleSchemaError as error:
-            raise IncompatibleSchemaError(
-                f"The usage store {file} was written by another version of ComputeMesh ({error}). Run that version, "
-                f"or move {file}* to another directory to start with an empty usage history."
-            ) from None
-        except (sqlite3.Error, OSError) as error:
-            raise ConfigurationError(
-                f"Cannot open the usage store {file} ({error}). Restore it from a backup, "
-                "or move it to another directory to start with an empty usage history."
-            ) from None
-        self._last_samples: dict[str, tuple[int, int]] = {
-            node: (incarnation, sequence)
-            for node, incarnation, sequence in self._database.execute("SELECT * FROM last_samples")
-        }
-        sums = self._database.execute(f"SELECT {_SUMS} FROM usage").fetchone()  # noqa: S608 - constant
+    received: int = 0
+    persisted: int = 0
+
+
+@dataclass(slots=True)
+class _Pending:
+    """The usage of one node that is not on disk yet."""
+
+    usage: dict[UsageKey, Usage] = field(default_factory=lambda: defaultdict(Usage))
+    users: dict[tuple[int, str], float] = field(default_factory=lambda: defaultdict(float))
+    """Core-seconds by hour and user."""
+
+    def merge(self, other: _Pending) -> None:
+        for key, amount in other.usage.items():
+            self.usage[key] += amount
+        for hour_and_user, cores in other.users.items():
+            self.users[hour_and_user] += cores
+
+
+class UsageStore:
+    """Accumulates samples in memory, and flushes them to the state store.
+
+    `flush`, `prune`, `rows` and `user_rows` block. Call them in a thread.
+
+    Parameters
+    ----------
+    store : StateStore
+        The database.
+    get_users : callable
+        Returns the names of the mesh's users. Other names are not stored, so a node cannot add rows without limit. It
+        is called in the thread of `flush`.
+    """
+
+    def __init__(self, store: StateStore, get_users: Callable[[], Collection[str]]) -> None:
+        self._store, self._get_users = store, get_users
+        with store.read() as connection:
+            self._last_samples: dict[str, tuple[int, int]] = {
+                row.node: (row.incarnation, row.sequence) for row in connection.execute(sa.select(schema.last_samples))
+            }
+            sums = connection.execute(sa.select(*_SUMS)).one()
         self.total = Usage(*(amount or 0.0 for amount in sums))
         """The sum of stored and pending usage."""
-        self._pending: dict[UsageKey, Usage] = defaultdict(Usage)
-        self._changed: set[str] = set()
-        self._received: dict[str, int] = {}  # number of each node's last heartbeat
-        self._persisted: dict[str, int] = {}  # the same, as of the last flush
+        self._pending: dict[str, _Pending] = defaultdict(_Pending)
+        self._heartbeats: dict[str, _Heartbeats] = defaultdict(_Heartbeats)
+        self._lock = threading.Lock()  # protects the dictionaries, and is never held during I/O
+        self._flush_lock = threading.Lock()
 
     def reset_sequence(self, node: str) -> None:
         """Forget a node's heartbeat sequence, which restarts with each connection."""
-        self._received.pop(node, None)
-        self._persisted.pop(node, None)
+        with self._lock:
+            self._heartbeats.pop(node, None)
 
     def add_samples(
         self, info: NodeInfo, incarnation: int, sequence: int, samples: Iterable[Sample], now: float
     ) -> None:
         """Add the samples of heartbeat number `sequence`, skipping duplicates."""
-        last_sample = self._last_samples.get(info.name, (0, 0))
-        for sample in samples:
-            if sample.sequence and (incarnation, sample.sequence) <= last_sample:
-                continue
-            last_sample = max(last_sample, (incarnation, sample.sequence))
-            amount = compute_usage(sample, info)
-            if amount.available:
-                key = build_usage_key(sample, info, now)
-                self._pending[key] = self._pending[key] + amount
-                self.total = self.total + amount
-        self._last_samples[info.name] = last_sample
-        self._changed.add(info.name)
-        self._received[info.name] = sequence
+        with self._lock:
+            pending = self._pending[info.name]
+            last_sample = self._last_samples.setdefault(info.name, (0, 0))
+            for sample in samples:
+                if sample.sequence and (incarnation, sample.sequence) <= last_sample:
+                    continue
+                last_sample = max(last_sample, (incarnation, sample.sequence))
+                amount = compute_usage(sample, info)
+                if amount.available:
+                    key = build_usage_key(sample, info, now)
+                    pending.usage[key] += amount
+                    self.total += amount
+                    for user, cores in split_by_user(sample, amount.cores_used).items():
+                        pending.users[key.hour, user] += cores
+            self._last_samples[info.name] = last_sample
+            self._heartbeats[info.name].received = sequence
 
     def flush(self) -> None:
-        """Write pending usage in one transaction."""
-        if not self._changed:
-            return
-        with self._database:
-            self._database.executemany(
-                "INSERT INTO usage VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?) ON CONFLICT DO UPDATE SET "
-                "available = available + excluded.available, "
-                "cores_available = cores_available + excluded.cores_available, "
-                "cores_used = cores_used + excluded.cores_used, "
-                "gpus_available = gpus_available + excluded.gpus_available, "
-                "gpus_used = gpus_used + excluded.gpus_used",
-                [(*_key_values(key), *_usage_values(amount)) for key, amount in self._pending.items()],
-            )
-            self._database.executemany(
-                "INSERT OR REPLACE INTO last_samples VALUES (?, ?, ?)",
-                [(node, *self._last_samples[node]) for node in self._changed],
-            )
-        self._pending.clear()
-        self._changed.clear()
-        self._persisted = dict(self._received)
+        """Write pending usage. If a write fails, its usage stays pending."""
+        with self._flush_lock:
+            with self._lock:
+                nodes = list(self._pending)
+            users = self._get_users() if nodes else ()
+            for start in range(0, len(nodes), FLUSH_BATCH_SIZE):
+                self._flush_nodes(nodes[start : start + FLUSH_BATCH_SIZE], users)
+
+    def _flush_nodes(self, nodes: list[str], users: Collection[str]) -> None:
+        with self._lock:
+            batch = {node: self._pending.pop(node) for node in nodes}
+            last_samples = {node: self._last_samples[node] for node in nodes}
+            # A node that reconnects during the write gets a new object, which this flush does not acknowledge.
+            heartbeats = [(self._heartbeats[node], self._heartbeats[node].received) for node in nodes]
+        combined = _Pending()
+        for pending in batch.values():
+            pending.users = defaultdict(float, {key: cores for key, cores in pending.users.items() if key[1] in users})
+            combined.merge(pending)
+        try:
+            self._write(combined, last_samples)
+        except BaseException:
+            with self._lock:
+                for node, pending in batch.items():
+                    self._pending[node].merge(pending)
+            raise
+        for numbers, received in heartbeats:
+            numbers.persisted = received
+
+    def _write(self, pending: _Pending, last_samples: dict[str, tuple[int, int]]) -> None:
+        usage_rows = [
+            dict(zip(_KEY_FIELDS + _USAGE_FIELDS, _key_values(key) + _usage_values(amount), strict=True))
+            for key, amount in pending.usage.items()
+        ]
+        user_rows = [{"hour": hour, "name": name, "cores_used": cores} for (hour, name), cores in pending.users.items()]
+        sample_rows = [
+            {"node": node, "incarnation": incarnation, "sequence": sequence}
+            for node, (incarnation, sequence) in last_samples.items()
+        ]
+        with self._store.write() as connection:
+            upsert(connection, schema.usage, usage_rows, accumulate=True)
+            upsert(connection, schema.user_usage, user_rows, accumulate=True)
+            upsert(connection, schema.last_samples, sample_rows)
 
     def persisted_sequence(self, node: str) -> int:
         """Return the number of the node's last heartbeat whose samples are on disk."""
-        return self._persisted.get(node, 0)
+        numbers = self._heartbeats.get(node)
+        return numbers.persisted if numbers else 0
 
     def rows(self, since: float = 0.0, by: str = "node") -> list[tuple[UsageKey, Usage]]:
-        """Return the usage since a Unix time, aggregated for a summary by node, pool, site or day.
+        """Return the flushed usage since a Unix time, aggregated for a summary by node, pool, site or day.
 
-        A large mesh has a million rows per month, so the key's hour and node are cleared unless `by` needs them. This
-        method can run in another thread. It may then miss rows that are being flushed.
+        A large mesh has a million rows per month, so the key's hour and node are cleared unless `by` needs them.
         """
-        hour = "hour" if by == "day" else "0"
-        node = "node" if by == "node" else "''"
-        query = (
-            f"SELECT {hour}, {node}, site, pools, gpu, {_SUMS} FROM usage WHERE hour >= ? "  # noqa: S608 - constant
-            "GROUP BY 1, 2, 3, 4, 5"
-        )
-        with closing(sqlite3.connect(self._file)) as database:
-            stored = [(UsageKey(*row[:5]), Usage(*row[5:])) for row in database.execute(query, (since,))]
-        pending = [(key, amount) for key, amount in list(self._pending.items()) if key.hour >= since]
-        return stored + [
-            (replace(key, hour=key.hour if by == "day" else 0, node=key.node if by == "node" else ""), amount)
-            for key, amount in pending
-        ]
+        columns = schema.usage.c
+        hour, node = [columns.hour] if by == "day" else [], [columns.node] if by == "node" else []
+        groups = [*hour, *node, columns.site, columns.pools, columns.gpu]
+        query = sa.select(*groups, *_SUMS).where(columns.hour >= since).group_by(*groups).order_by(*groups)
+        with self._store.read() as connection:
+            return [
+                (
+                    UsageKey(row.hour if hour else 0, row.node if node else "", row.site, row.pools, row.gpu),
+                    Usage(*row[len(groups) :]),
+                )
+                for row in connection.execute(query)
+            ]
+
+    def user_rows(self, since: float = 0.0) -> dict[str, float]:
+        """Return the flushed core-seconds of each user since a Unix time."""
+        columns = schema.user_usage.c
+        query = sa.select(columns.name, sa.func.sum(columns.cores_used)).where(columns.hour >= since)
+        with self._store.read() as connection:
+            return {row[0]: row[1] for row in connection.execute(query.group_by(columns.name))}
 
     def prune(self, before: float) -> None:
         """Delete the hours that started before a Unix time."""
-        with self._database:
-            self._database.execute("DELETE FROM usage WHERE hour < ?", (before,))
-
-    def close(self) -> None:
-        """Flush and close the database."""
-        self.flush()
-        self._database.close()
+        for table in (schema.user_usage, schema.usage):
+            self._store.delete(table, table.c.hour < before)

@@ -10,6 +10,7 @@ from tornado import web
 from tornado.httputil import HTTPServerRequest
 
 from computemesh.driver.auth.sessions import SessionStore
+from computemesh.driver.state.caller import Caller, set_caller
 from computemesh.exceptions import AuthenticationError, ComputeMeshError, RequestRejectedError
 from computemesh.security.certificates import Peer, Role, parse_peer
 
@@ -29,6 +30,10 @@ class JsonHandler(web.RequestHandler):
     def set_default_headers(self) -> None:
         """Disable content type sniffing in browsers."""
         self.set_header("x-content-type-options", "nosniff")
+
+    def prepare(self) -> None:
+        """Attribute the records of this request to its source address."""
+        set_caller(Caller(address=self.request.remote_ip or ""))
 
     def json_body(self) -> dict[str, Any]:
         """Return the request body, which must be empty or a JSON object."""
@@ -95,9 +100,11 @@ class ApiHandler(JsonHandler):
 
     def prepare(self) -> None:
         """Authenticate the caller as `peer`, and reject it unless its role is allowed."""
+        super().prepare()
         if self.allowed_roles is None:
             return
         self.peer = self.auth.authenticate(self._identify_caller())
+        set_caller(Caller(self.peer.name, self.remote_ip))
         if self.peer.role not in self.allowed_roles:
             required = " or ".join(sorted(self.allowed_roles))
             raise RequestRejectedError(

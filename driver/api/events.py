@@ -1,17 +1,21 @@
-"""The endpoint that lists and streams events."""
+"""Endpoints that list, stream and search events."""
 
 from __future__ import annotations
 
 import asyncio
 import json
+import time
 from typing import Any
 
-from computemesh.driver.api.base import ApiHandler
+from computemesh.driver.api.base import ADMIN_ROLES, ApiHandler
+from computemesh.driver.state.event_kinds import KNOWN_KINDS
 from computemesh.driver.state.event_log import EventLog
+from computemesh.driver.state.journal import RecordFilter
 from computemesh.driver.state.model import JournalRecord
-from computemesh.exceptions import AuthenticationError
+from computemesh.exceptions import AuthenticationError, RequestRejectedError
 from computemesh.protocol.codec import to_builtins
 from computemesh.security.certificates import Role
+from computemesh.utils.time import parse_duration
 
 MAX_COUNT = 10_000  # events per request
 MAX_BACKLOG = 1000
@@ -26,12 +30,11 @@ class EventsHandler(ApiHandler):
 
     async def get(self) -> None:
         """List the newest events. With ``follow=1``, stream them and all later events as JSON lines."""
-        node = self.get_query_argument("node", "")
-        records = self.events.newest(self.get_int_argument("count", 100, MAX_COUNT), node)
+        node, count = self.get_query_argument("node", ""), self.get_int_argument("count", 100, MAX_COUNT)
         if self.get_query_argument("follow", "") == "1":
-            await self._stream(records, node)
+            await self._stream(count, node)
         else:
-            self.write_json([serialize_event(record, self.peer.role) for record in records])
+            self.write_json(await _search(self.events, count, RecordFilter(node=node), self.peer.role))
 
     def on_connection_close(self) -> None:
         """Stop streaming when the client disconnects."""
@@ -39,7 +42,9 @@ class EventsHandler(ApiHandler):
             self._streaming = False
             self._wakeup.set()
 
-    async def _stream(self, backlog: list[JournalRecord], node: str) -> None:
+    async def _stream(self, count: int, node: str) -> None:
+        backlog: list[JournalRecord] = []
+
         def on_record(record: JournalRecord) -> None:
             try:
                 self.auth.check_not_revoked(self.peer)
@@ -56,6 +61,10 @@ class EventsHandler(ApiHandler):
         self.set_header("content-type", "application/x-ndjson")
         unsubscribe = self.events.subscribe(on_record)
         try:
+            # Records that are written during the query arrive through the subscription.
+            history = RecordFilter(node=node, before=self.events.last_sequence + 1)
+            for event in await _search(self.events, count, history, self.peer.role):
+                self.write(json.dumps(event) + "\n")
             while self._streaming:
                 self._wakeup.clear()
                 for record in backlog:
@@ -67,12 +76,40 @@ class EventsHandler(ApiHandler):
             unsubscribe()
 
 
+class AuditHandler(ApiHandler):
+    """``/v1/audit``."""
+
+    allowed_roles = ADMIN_ROLES
+    events: EventLog
+
+    async def get(self) -> None:
+        """List the newest ``count`` events that match ``user``, ``node``, ``kind`` and the duration ``since``.
+
+        To get the previous page, set ``before`` to the sequence number of the first event.
+        """
+        user, node, kind, since = (self.get_query_argument(name, "") for name in ("user", "node", "kind", "since"))
+        if kind and kind not in KNOWN_KINDS:
+            raise RequestRejectedError(f"Unknown event kind {kind!r}. Use one of {', '.join(sorted(KNOWN_KINDS))}.")
+        try:
+            start = time.time() - parse_duration(since) if since else 0.0
+        except ValueError:
+            raise RequestRejectedError(f"Invalid since={since}. Use a duration such as 30min, 24h or 7d.") from None
+        selection = RecordFilter(node, user, kind, start, self.get_int_argument("before", 0, 2**63 - 1))
+        count = self.get_int_argument("count", 100, MAX_COUNT)
+        self.write_json(await _search(self.events, count, selection, self.peer.role))
+
+
+async def _search(events: EventLog, count: int, selection: RecordFilter, role: Role) -> list[dict[str, Any]]:
+    records = await events.search(count, selection)
+    return await asyncio.to_thread(lambda: [serialize_event(record, role) for record in records])
+
+
 def serialize_event(record: JournalRecord, role: Role) -> dict[str, Any]:
-    """Convert a record to JSON data. Only administrators see the ``data`` field, and never its hashes."""
+    """Convert a record to JSON data. Only administrators see ``actor``, ``source`` and ``data``, without hashes."""
     event: dict[str, Any] = to_builtins(record)
     event["data"].pop("digest", None)
     if record.kind == "token-created":
         del event["data"]["token"]["digest"]
     if role is not Role.ADMIN:
-        del event["data"]
+        del event["data"], event["actor"], event["source"]
     return event

@@ -18,6 +18,7 @@ from computemesh.driver.auth.ca import CertificateAuthority, SignedCertificate, 
 from computemesh.driver.auth.enrollment import Admission, EnrollmentRequest, check_enrollment
 from computemesh.driver.auth.sessions import SessionStore
 from computemesh.driver.auth.tokens import RateLimiter, generate_token
+from computemesh.driver.state.caller import Caller, get_caller, set_caller
 from computemesh.driver.state.event_log import EventLog
 from computemesh.driver.state.model import LOCAL_ADMIN, RESERVED_NAMES, Session, Token
 from computemesh.exceptions import AuthenticationError, RequestRejectedError
@@ -59,6 +60,7 @@ class AuthService:
     def __init__(self, settings: AuthConfig, events: EventLog, clock: Callable[[], float] = time.time) -> None:
         self.settings = settings
         self._state, self._record = events.state, events.record
+        self._transaction = events.transaction
         self._clock = clock
         self._rate_limiter = RateLimiter(settings.enrollments_per_minute)
         self._versions = local_versions()
@@ -162,11 +164,17 @@ class AuthService:
         serials, tokens = self._state.get_serials(name), self._state.get_unused_tokens(name)
         if name == Role.DRIVER or not (serials or tokens or name in self._state.nodes):
             raise RequestRejectedError(f"No node or user named {name!r} has valid credentials. See `mesh nodes`.", 404)
-        for identifier in tokens:
-            self.revoke_token(identifier)
-        self._record("certificates-revoked", f"{name} was revoked by {actor}", serials=list(map(str, serials)))
+        with self._transaction():
+            for identifier in tokens:
+                self.revoke_token(identifier)
+            self._record("certificates-revoked", f"{name} was revoked by {actor}", serials=list(map(str, serials)))
         self.renew_local_identities()
         return serials
+
+    def get_user_names(self) -> set[str]:
+        """Return the users and administrators that have a certificate, even a revoked one. This is thread-safe."""
+        certificates = self._state.certificates.copy()
+        return {issued.name for issued in certificates.values() if issued.role in (Role.USER, Role.ADMIN)}
 
     def list_tokens(self) -> list[Token]:
         """Return the stored tokens."""
@@ -183,7 +191,8 @@ class AuthService:
         if role is not Role.NODE and not name:
             name = f"{role}-{secrets.token_hex(3)}"
         token, secret = generate_token(role, self._clock() + lifetime, uses, name, networks, pools)
-        self._record("token-created", f"Created {role} token {token.identifier}", token=to_builtins(token))
+        text = f"{get_caller().name or 'The driver'} created {role} token {token.identifier}"
+        self._record("token-created", f"{text} for {name}" if name else text, token=to_builtins(token))
         address = self.settings.address
         return {"token": secret, "identifier": token.identifier, "expires": token.expires, "address": address}
 
@@ -206,13 +215,15 @@ class AuthService:
             raise
         token, role, name = admission.token, admission.role, admission.name
         signed = self._sign(request.request, role, name, address)
-        # Record the use first. A crash can then waste a token, but never allows an extra use.
-        self._record("token-used", f"Token {token.identifier} was used by {name}", identifier=token.identifier)
-        self._record_certificate(signed, role, name, f"at {address}")
-        if role is Role.NODE:
-            self._record("node-enrolled", f"{name} joined from {address}", name, address=address, pools=token.pools)
-        else:
-            self._record("user-enrolled", f"{role} {name} logged in from {address}", role=role, name=name)
+        set_caller(Caller(name, address))  # The token has authenticated the request.
+        with self._transaction():
+            self._record("token-used", f"Token {token.identifier} was used by {name}", identifier=token.identifier)
+            self._record_certificate(signed, role, name, f"at {address}")
+            if role is Role.NODE:
+                text = f"{name} joined from {address}"
+                self._record("node-enrolled", text, name, address=address, pools=token.pools)
+            else:
+                self._record("user-enrolled", f"{role} {name} logged in from {address}", role=role, name=name)
         return admission, signed
 
     def _sign(
@@ -245,7 +256,7 @@ class AuthService:
 
     def _save_session(self, digest: str, session: Session) -> None:
         text = f"{session.peer.name} signed in with a browser"
-        self._record("session-created", text, digest=digest, session=to_builtins(session))
+        self._record("session-created", text, actor=session.peer.name, digest=digest, session=to_builtins(session))
 
 
 def _certificate_error(peer: Peer, problem: str) -> AuthenticationError:

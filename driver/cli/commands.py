@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 import click
 
+from computemesh.driver.cli.audit import audit
 from computemesh.driver.cli.connection import connect, connect_as_admin
 from computemesh.driver.cli.drain import drain
 from computemesh.driver.cli.label import label
@@ -33,7 +34,7 @@ MIGRATION_TIMEOUT = 920.0
 """Seconds. Longer than the driver's own timeout, so that the driver's error is shown."""
 
 
-@click.group(commands=[drain, label])
+@click.group(commands=[audit, drain, label])
 def commands() -> None:
     """Start, query and administer the driver."""
 
@@ -413,7 +414,7 @@ def nodes(as_json: bool, home: Path | None) -> None:
 @click.option("--days", type=click.FloatRange(0), default=30, show_default=True, help="Number of past days to include.")
 @click.option(
     "--by",
-    type=click.Choice(["node", "pool", "site", "day"]),
+    type=click.Choice(["node", "pool", "site", "day", "user"]),
     default="node",
     show_default=True,
     help="Grouping of rows.",
@@ -424,6 +425,7 @@ def savings(days: float, by: str, as_json: bool, home: Path | None) -> None:
     """Show resource usage and estimated savings.
 
     Savings are the cost of the used core and GPU hours at the prices configured in computemesh.savings.
+    With --by user, only administrators see the rows of other users.
     """
     from computemesh.driver.cli.tables import show_savings
 

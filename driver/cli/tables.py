@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 from rich.console import Console
@@ -86,19 +86,19 @@ def show_pools(pools: Iterable[Mapping[str, Any]]) -> None:
 def show_savings(savings: Mapping[str, Any]) -> None:
     """Print the table of ``mesh savings``."""
     by, currency = str(savings["by"]), savings["currency"]
-    columns = ("TIME AVAILABLE", "CORE HOURS", "CORE HOURS USED", "UTILIZATION", "GPU HOURS USED")
-    table = _create_table(by.upper(), *columns, f"SAVED {currency}")
+    formats: dict[str, tuple[str, Callable[[float], str]]] = {
+        "hours": ("TIME AVAILABLE", format_hours),
+        "core_hours_available": ("CORE HOURS", "{:.2f}".format),
+        "core_hours_used": ("CORE HOURS USED", "{:.2f}".format),
+        "utilization": ("UTILIZATION", lambda fraction: f"{100 * fraction:.0f} %"),
+        "gpu_hours_used": ("GPU HOURS USED", "{:.2f}".format),
+        "saved": (f"SAVED {currency}", "{:.2f}".format),
+    }
+    columns = {key: column for key, column in formats.items() if key in savings["total"]}  # users have no capacity
+    table = _create_table(by.upper(), *(title for title, _ in columns.values()))
     for row in [*savings["rows"], {by: "total", **savings["total"]}]:
-        table.add_row(
-            row[by],
-            format_hours(row["hours"]),
-            f"{row['core_hours_available']:.2f}",
-            f"{row['core_hours_used']:.2f}",
-            f"{100 * row['utilization']:.0f} %",
-            f"{row['gpu_hours_used']:.2f}",
-            f"{row['saved']:.2f}",
-            style="bold" if row[by] == "total" else "",
-        )
+        cells = (format_value(row[key]) for key, (_, format_value) in columns.items())
+        table.add_row(row[by], *cells, style="bold" if row[by] == "total" else "")
     _create_console().print(table)
 
 
@@ -154,7 +154,22 @@ def _format_allowlist(allowlist: Mapping[str, Any]) -> str:
 
 def format_event(event: Mapping[str, Any]) -> str:
     """Format an event as a single line."""
-    line = f"{format_timestamp(event['time'])}  {event['kind']:<23}  {event['text']}"
+    return _escape(f"{format_timestamp(event['time'])}  {event['kind']:<23}  {event['text']}")
+
+
+def show_audit(events: Sequence[Mapping[str, Any]]) -> None:
+    """Print the table of ``mesh audit``."""
+    if not events:
+        _create_console().print("No events match.")
+        return
+    table = _create_table("TIME", "ACTOR", "SOURCE", "NODE", "KIND", "DESCRIPTION")
+    for event in events:
+        cells = (Text(_escape(event[key]) or "-") for key in ("actor", "source", "node", "kind", "text"))
+        table.add_row(format_timestamp(event["time"]), *cells)
+    _create_console().print(table)
+
+
+def _escape(line: str) -> str:
     # Nodes and the scheduler supply the text. Control characters could forge lines or control the terminal.
     return "".join(character if character.isprintable() else repr(character)[1:-1] for character in line)
 

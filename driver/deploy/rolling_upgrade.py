@@ -18,6 +18,7 @@ from computemesh.driver.deploy.installer import InstallerService
 from computemesh.driver.nodes.registry import ConnectedAgents
 from computemesh.driver.nodes.service import NodeService
 from computemesh.driver.scheduler.service import SchedulerService
+from computemesh.driver.state.caller import propagate_caller
 from computemesh.driver.state.event_log import EventLog
 from computemesh.driver.state.model import JournalRecord
 from computemesh.exceptions import ComputeMeshError, RequestRejectedError
@@ -97,7 +98,7 @@ class UpgradeService:
             node_count = format_count(len(outdated), "node")
             text = f"Upgrading {node_count} to version {__version__}, {max_unavailable} at a time"
             since = self._events.record("upgrade-started", text).sequence
-            self._task = asyncio.create_task(self._run(outdated, max_unavailable), name="upgrade")
+            self._task = propagate_caller(asyncio.create_task(self._run(outdated, max_unavailable), name="upgrade"))
         return {
             "version": __version__,
             "upgrading": outdated,
@@ -204,7 +205,7 @@ async def run_rolling(
     try:
         while running or (waiting and UpgradeOutcome.FAILED not in outcomes.values()):
             while waiting and len(running) < max_unavailable and UpgradeOutcome.FAILED not in outcomes.values():
-                running.add(asyncio.create_task(upgrade_node(waiting.pop(0))))
+                running.add(propagate_caller(asyncio.create_task(upgrade_node(waiting.pop(0)))))
             done, running = await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
             outcomes.update(task.result() for task in done)
     finally:

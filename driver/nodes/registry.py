@@ -263,6 +263,8 @@ def describe_nodes(
         description["unschedulable_reasons"] = list(unschedulable_reasons(node, limits))
         # The package list is long, so only `add_node_details` includes it.
         description["info"]["packages"] = None
+        if node.sample is not None:
+            del description["sample"]["user_cpu"]  # Users may not see each other's usage.
         descriptions.append(description)
     return descriptions
 

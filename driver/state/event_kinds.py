@@ -39,7 +39,7 @@ NODE_EVENTS = SECURITY_EVENTS | {
 KNOWN_KINDS = STATE_CHANGES | DRIVER_EVENTS | SCHEDULER_EVENTS | NODE_EVENTS
 
 _KIND_PATTERN = re.compile(r"[a-z0-9-]{1,64}")
-_RESERVED_KEYS = frozenset({"self", "kind", "text", "node"})
+_RESERVED_KEYS = frozenset({"self", "kind", "text", "node", "actor"})
 """Parameters of `EventLog.record`."""
 _MAX_DEPTH = 16
 """Data near Python's recursion limit can be written to the journal, and then fail to load at the next start."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from computemesh.driver.state.database import IncompatibleSchemaError
+from computemesh.driver.state.errors import IncompatibleSchemaError
 from computemesh.driver.state.event_kinds import KNOWN_KINDS, STATE_CHANGES
 from computemesh.models.node import RELIABILITY_HALF_LIFE, NodeInfo, Reliability
 from computemesh.protocol.codec import from_builtins, to_builtins
@@ -37,6 +37,10 @@ class JournalRecord:
     """Human-readable description."""
     node: str = ""
     data: dict[str, Any] = field(default_factory=dict)
+    actor: str = ""
+    """The user or node that caused the event. Empty if the driver acted on its own."""
+    source: str = ""
+    """The IP address of the request that caused the event."""
 
 
 @dataclass(frozen=True, slots=True)

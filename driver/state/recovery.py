@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sqlite3
 import tempfile
 import time
 from collections.abc import Collection
@@ -10,18 +9,23 @@ from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 
-from computemesh.driver.state.database import IncompatibleSchemaError
-from computemesh.driver.state.model import RESERVED_NAMES, ClusterState
-from computemesh.driver.state.sqlite import Journal, unusable_journal_error
+from sqlalchemy.exc import SQLAlchemyError
+
+from computemesh.driver.state.errors import UnusableJournalError, unusable_journal_error
+from computemesh.driver.state.event_log import EventLog
+from computemesh.driver.state.journal import Journal
+from computemesh.driver.state.model import LOCAL_ADMIN, RESERVED_NAMES, ClusterState
+from computemesh.driver.state.store import StateStore, get_cause
 from computemesh.exceptions import ConfigurationError
 
 JOURNAL_FILE = Path("driver", "journal.sqlite")
+"""The file of the state store, which holds the journal and the usage history."""
 HEAD_FILE = Path("journal.head")
 """Identifies the journal's last state change. Outside ``driver/``, so that restoring a backup does not roll it back."""
 
 
 def open_journal(home: Path) -> Journal:
-    """Return the verified journal of the driver in `home`. Call this before the CA of a new mesh is created.
+    """Verify the journal in `home`, start a term, and return it. Call this before the CA of a new mesh is created.
 
     Raises
     ------
@@ -31,12 +35,14 @@ def open_journal(home: Path) -> Journal:
     existing = _has_authority(home)
     if existing and not (home / JOURNAL_FILE).exists():
         raise unusable_journal_error(home / JOURNAL_FILE, "it is missing")
-    journal = Journal(home / JOURNAL_FILE, head=home / HEAD_FILE)
+    journal = Journal(StateStore(home / JOURNAL_FILE), head=home / HEAD_FILE)
     try:
         # A journal with certificates belongs to an existing mesh, even if the CA's files are missing.
         if journal.replay(ClusterState()).certificates or existing:
             journal.check_head(home / HEAD_FILE)
+            journal.store.start_term()
         else:
+            journal.store.start_term()
             journal.reset_head(home / HEAD_FILE)
     except ConfigurationError:
         journal.close()
@@ -84,11 +90,9 @@ def plan_recovery(home: Path, revoke: Collection[str] = ()) -> RecoveryPlan:
     if not _has_authority(home):
         raise ConfigurationError(f"{home / 'driver'} has no CA. Restore it from a backup, or use another --home.")
     try:
-        with closing(Journal(home / JOURNAL_FILE)) as journal:
-            state = journal.replay(ClusterState())
-    except IncompatibleSchemaError:
-        raise  # the journal is intact, and another version can still use it
-    except ConfigurationError:
+        with closing(StateStore(home / JOURNAL_FILE)) as store:
+            state = Journal(store).replay(ClusterState())
+    except UnusableJournalError:  # An incompatible journal is intact, and another version can still use it.
         return RecoveryPlan(unreadable=True)
     if unknown := set(revoke) - {issued.name for issued in state.certificates.values()} - set(state.nodes):
         raise ConfigurationError(
@@ -124,18 +128,22 @@ def apply_recovery(home: Path, plan: RecoveryPlan) -> None:
             archive = Path(tempfile.mkdtemp(prefix="damaged-journal-", dir=home / "driver"))
             for file in list(home.glob(f"{JOURNAL_FILE}*")):
                 file.rename(archive / file.name)
-        with closing(Journal(home / JOURNAL_FILE)) as journal:
-            _record_plan(journal, plan)
+        with closing(StateStore(home / JOURNAL_FILE)) as store:
+            store.start_term()
+            journal = Journal(store)
+            events = EventLog(journal)
+            with events.transaction():
+                _record_plan(events, plan)
             journal.reset_head(home / HEAD_FILE)
-    except (OSError, sqlite3.Error) as error:
-        raise ConfigurationError(f"Cannot write to {home} ({error}). Fix this and run `mesh recover` again.") from None
+    except (OSError, SQLAlchemyError) as error:
+        raise ConfigurationError(
+            f"Cannot write to {home} ({get_cause(error)}). Fix this and run `mesh recover` again."
+        ) from None
 
 
-def _record_plan(journal: Journal, plan: RecoveryPlan) -> None:
-    term = journal.start_term()  # a number that increases with each driver start or recovery
-
+def _record_plan(events: EventLog, plan: RecoveryPlan) -> None:
     def record(kind: str, text: str, node: str = "", **data: object) -> None:
-        journal.append(term, time.time(), kind, f"{text} by `mesh recover`", node, data)
+        events.record(kind, f"{text} by `mesh recover`", node, actor=LOCAL_ADMIN, **data)
 
     record(
         "certificates-revoked", "Certificates were revoked", serials=[str(serial) for serial in plan.revoked_serials]

@@ -46,9 +46,12 @@ async def test_joining_node_is_not_reported_dead(driver):
     assert kinds == ["node-enrolled", "node-info-updated", "node-alive"]
 
 
-async def test_node_cannot_prevent_restart(driver, tmp_path):
+async def test_node_cannot_prevent_restart(tmp_path):
+    driver = open_driver(tmp_path)
+    driver.events.record("node-enrolled", "", "desk")
     connect(driver, ram=10**400)
     driver.agents.handle_message("desk", NodeEvent(kind="future-kind", text=""))
+    driver.events.close()
     restarted = open_driver(tmp_path)
     [record] = restarted.events.newest(1, "desk")
     assert (record.kind, record.data) == ("node-event", {"reported_kind": "future-kind"})

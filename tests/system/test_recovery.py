@@ -42,6 +42,7 @@ def test_restore_and_recover(cluster, tmp_path):
         enroll(cluster.address, cluster.api.status().mesh, unused_token, tmp_path / "again")
     with cluster.dask_client(bob) as client:
         assert client.nthreads() == {}
+    assert [event["actor"] for event in cluster.api.get("/v1/audit?kind=journal-recovered")] == ["admin"]
     assert cluster.api.post("/v1/revoke", {"name": "bob"})["certificates"] == 1
 
 

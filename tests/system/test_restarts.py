@@ -93,6 +93,8 @@ def test_usage_exact_after_driver_crash(cluster: MeshHarness):
     wait_for(totals_match, "the usage store to match the samples")
     after = available_seconds()
     assert min(after) <= max(before) + 1, "unrecorded samples must be sent again"
+    event = cluster.api.get("/v1/audit?kind=node-info-updated")[0]
+    assert (event["actor"], event["source"]) == ("desk", "127.0.0.1"), "an agent's messages are attributed to its node"
     assert "desk" in run_cli("savings", "--home", str(cluster.home)).stdout
     metrics = fetch_metrics(cluster)
     assert float(metrics["computemesh_available_seconds_total"]) >= sum(before.values()) - 0.01

@@ -7,8 +7,9 @@ import pytest
 
 from computemesh.driver.cli.tables import format_event
 from computemesh.driver.state.event_kinds import KNOWN_KINDS, STATE_CHANGES, resolve_node_kind, resolve_scheduler_kind
+from computemesh.driver.state.event_log import EventLog
 from computemesh.driver.state.model import ClusterState
-from computemesh.driver.state.sqlite import Journal
+from computemesh.driver.state.recovery import open_journal
 
 all_sources = pytest.mark.parametrize("resolve", [resolve_node_kind, resolve_scheduler_kind])
 
@@ -23,13 +24,19 @@ def test_nesting_is_limited(resolve, depth, expected):
 @all_sources
 def test_reported_events_can_be_replayed(resolve, tmp_path):
     data = {"token": 1, "serials": None, "size": 10**400, "\0": float("inf")}
-    with closing(Journal(tmp_path / "journal.sqlite")) as journal:
-        journal.append(1, 0, "node-enrolled", "", "a", {})
+    with closing(open_journal(tmp_path)) as journal:
+        events = EventLog(journal)
+        events.record("node-enrolled", "", "a")
         for reported in (*KNOWN_KINDS, "future-kind", "token_created", ""):
             if kind := resolve(reported, data):
                 for node in ("a", "a\0b", "007"):
-                    journal.append(1, 0, kind, "\0", node, data)
+                    events.record(kind, "\0", node, **data)
         assert list(journal.replay(ClusterState()).nodes) == ["a"]
+
+
+@all_sources
+def test_actor_cannot_be_forged(resolve):
+    assert resolve("pickle-rejected", {"actor": "alice"}) is None
 
 
 def test_node_cannot_report_driver_records():

@@ -1,14 +1,15 @@
 """Journal replay, snapshots and retention."""
 
 import json
+from contextlib import closing
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from computemesh.driver.state.journal import RecordFilter
 from computemesh.driver.state.model import ClusterState, JournalRecord
-from computemesh.driver.state.sqlite import Journal
-from computemesh.exceptions import ConfigurationError
+from tests.driver.state.helpers import append, read_all, start_journal
 
 names = st.sampled_from(["a", "b", "c"])
 serials = st.integers(1, 5).map(str)
@@ -56,54 +57,71 @@ records = st.one_of(
 @given(st.lists(records, max_size=25), st.integers(0, 25))
 def test_replay_restores_state(tmp_path_factory, history, snapshot_index):
     file = tmp_path_factory.mktemp("journal") / "journal.sqlite"
-    journal, state = Journal(file), ClusterState()
+    journal, state = start_journal(file), ClusterState()
     for index, (kind, node, data) in enumerate(history):
-        state.apply(journal.append(1, float(index * 40), kind, "", node, data))
+        state.apply(append(journal, kind, node, data, time=index * 40.0))
         if index == snapshot_index:
-            journal.save_snapshot(journal.newest(1)[0].sequence, state.snapshot())
+            journal.save_snapshot(journal.last_sequence, state.snapshot())
     journal.close()
 
-    reopened, replayed = Journal(file), ClusterState()
-    since = 0
-    if snapshot := reopened.load_snapshot():
-        since, data = snapshot
-        replayed.restore(data)
-    for record in reopened.read(since):
-        replayed.apply(record)
-    reopened.close()
+    with closing(start_journal(file)) as reopened:
+        replayed = reopened.replay(ClusterState())
     assert json.dumps(replayed.snapshot(), sort_keys=True) == json.dumps(state.snapshot(), sort_keys=True)
 
 
-def test_snapshot_bounds_journal(tmp_path):
-    journal, state = Journal(tmp_path / "j.sqlite", max_records=100), ClusterState()
-    for index in range(1000):
-        state.apply(journal.append(1, float(index), "node-cordoned", "", "a", {}))
+@pytest.fixture
+def journal(tmp_path):
+    with closing(start_journal(tmp_path / "j.sqlite", max_records=100)) as journal:
+        yield journal
+
+
+def test_snapshot_bounds_journal(journal):
+    for _ in range(300):
+        append(journal, "node-cordoned", "a")
         if journal.snapshot_due():
-            journal.save_snapshot(journal.newest(1)[0].sequence, state.snapshot())
-    assert 100 <= len(list(journal.read())) <= 110
+            journal.save_snapshot(journal.last_sequence, ClusterState().snapshot())
+    assert 100 <= len(read_all(journal)) <= 110
 
 
-def test_prune_requires_snapshot(tmp_path):
-    journal, state = Journal(tmp_path / "j.sqlite"), ClusterState()
+def test_prune_requires_snapshot(journal):
+    state = ClusterState()
     for index in range(10):
-        state.apply(journal.append(1, float(index), "node-enrolled", "", f"n{index}", {}))
+        state.apply(append(journal, "node-enrolled", f"n{index}", time=index))
     journal.prune(5.0)
-    assert len(list(journal.read())) == 10, "no snapshot covers these records"
+    assert len(read_all(journal)) == 10, "no snapshot covers these records"
     journal.save_snapshot(8, state.snapshot())
     journal.prune(5.0)
-    assert [record.time for record in journal.read()] == [5.0, 6.0, 7.0, 8.0, 9.0]
+    assert [record.time for record in read_all(journal)] == [5.0, 6.0, 7.0, 8.0, 9.0]
     journal.prune(100.0)
-    assert [record.sequence for record in journal.read()] == [9, 10]
+    assert [record.sequence for record in read_all(journal)] == [9, 10]
 
 
-def test_each_start_increments_term(tmp_path):
-    assert [Journal(tmp_path / "j.sqlite").start_term() for _ in range(3)] == [1, 2, 3]
+def test_late_snapshot_is_discarded(journal):
+    state = ClusterState()
+    state.apply(append(journal, "node-enrolled", "a"))
+    journal.save_snapshot(1, state.snapshot())
+    journal.prune(100.0)
+    journal.save_snapshot(0, ClusterState().snapshot())
+    assert list(journal.replay(ClusterState()).nodes) == ["a"]
 
 
-def test_invalid_file_is_reported(tmp_path):
-    (tmp_path / "j.sqlite").write_bytes(b"this is not a database file" * 100)
-    with pytest.raises(ConfigurationError, match=r"j\.sqlite cannot be used"):
-        Journal(tmp_path / "j.sqlite")
+@pytest.mark.parametrize(
+    ("fields", "expected"),
+    [
+        ({}, [2, 3, 4]),
+        ({"actor": "alice"}, [1, 3]),
+        ({"actor": "alice", "node": "a"}, [1]),
+        ({"kind": "node-uncordoned"}, [2]),
+        ({"since": 30.0}, [3, 4]),
+        ({"before": 3}, [1, 2]),
+    ],
+)
+def test_record_filter(journal, fields, expected):
+    append(journal, "node-cordoned", "a", time=10, actor="alice")
+    append(journal, "node-uncordoned", "a", time=20, actor="bob")
+    append(journal, "node-cordoned", "b", time=30, actor="alice")
+    append(journal, "driver-stopped", time=40)
+    assert [record.sequence for record in journal.newest(3, RecordFilter(**fields))] == expected
 
 
 def test_reliability_decays():

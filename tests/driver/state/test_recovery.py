@@ -9,14 +9,14 @@ from contextlib import closing
 import pytest
 from click.testing import CliRunner
 
-from computemesh.driver.accounting.usage import UsageStore
 from computemesh.driver.auth.ca import open_authority
 from computemesh.driver.cli.commands import recover
-from computemesh.driver.state.database import IncompatibleSchemaError
+from computemesh.driver.state.errors import IncompatibleSchemaError
+from computemesh.driver.state.journal import _checksum
 from computemesh.driver.state.model import ClusterState
 from computemesh.driver.state.recovery import HEAD_FILE, JOURNAL_FILE, apply_recovery, open_journal, plan_recovery
-from computemesh.driver.state.sqlite import _checksum
 from computemesh.exceptions import ConfigurationError
+from tests.driver.state.helpers import append
 
 PAGE = 4096
 
@@ -29,10 +29,10 @@ def home(tmp_path):
         open_authority(home / "driver", datetime.datetime.now(datetime.UTC))
         for serial, name in enumerate(("eve", "bob", "admin")):
             data = {"serial": str(serial), "role": "user", "name": name, "expires": 1e12, "digest": name}
-            journal.append(1, 0, "certificate-issued", "", "", data)
+            append(journal, "certificate-issued", data=data)
     shutil.copytree(home / "driver", tmp_path / "backup")
     with closing(open_journal(home)) as journal:
-        journal.append(1, 0, "certificates-revoked", "", "", {"serials": ["0"]})
+        append(journal, "certificates-revoked", data={"serials": ["0"]}, actor="root", source="10.0.0.1")
         shutil.copytree(home / "driver", tmp_path / "live")
     return home
 
@@ -67,7 +67,7 @@ def execute(home, script):
 
 def compact(home):
     with closing(open_journal(home)) as journal:
-        journal.save_snapshot(journal.last_sequence(), journal.replay(ClusterState()).snapshot())
+        journal.save_snapshot(journal.last_sequence, journal.replay(ClusterState()).snapshot())
         journal.prune(before=1)
     return home
 
@@ -75,11 +75,14 @@ def compact(home):
 LOST = {
     "kind": lambda home: alter(home, b"-revoked", b"-revokmd"),
     "serial": lambda home: alter(home, b'["0"]', b'["8"]'),
-    "schema": lambda home: alter(home, b"value TEXT", b"valte TEXT"),
+    "schema": lambda home: alter(home, b"actor TEXT", b"actnr TEXT"),
+    "column": lambda home: alter(home, b"gpus_used DOUBLE", b"gpus_usmd DOUBLE"),
+    "actor": lambda home: execute(home, "UPDATE records SET actor = 'bob' WHERE actor = 'root'"),
+    "source": lambda home: alter(home, b"10.0.0.1", b"10.0.0.9"),
     "snapshot": lambda home: alter(compact(home), b'["0"]', b'["8"]'),
     "no-snapshot": lambda home: execute(compact(home), "DELETE FROM snapshot"),
     "no-record": lambda home: execute(home, "DELETE FROM records WHERE kind = 'certificates-revoked'"),
-    "term": lambda home: execute(home, "INSERT INTO metadata VALUES ('term', 'x')"),
+    "term": lambda home: execute(home, "UPDATE leader SET term = 'x'"),
     "halved": lambda home: halve(home / JOURNAL_FILE),
     "removed": lambda home: (home / JOURNAL_FILE).unlink(),
     "emptied": lambda home: os.truncate(home / JOURNAL_FILE, 0),
@@ -112,9 +115,10 @@ def test_compacted_journal_accepted(home):
 
 def test_unwritable_journal_reported(home):
     with closing(open_journal(home)) as journal:
-        journal._connection.execute("PRAGMA query_only=ON")  # root ignores file modes
+        with journal.store.read() as connection:
+            connection.exec_driver_sql("PRAGMA query_only=ON")  # root ignores file modes
         with pytest.raises(ConfigurationError, match="cannot be written"):
-            journal.start_term()
+            journal.store.start_term()
 
 
 def test_crash_needs_no_recovery(home):
@@ -145,17 +149,18 @@ def test_misspelled_name_refused(home):
 def append_unknown_kind(home):
     values = (0.0, "future-kind", "", "{}")
     with closing(sqlite3.connect(home / JOURNAL_FILE)) as database, database:
-        database.execute("INSERT INTO records VALUES (NULL, 1, ?, ?, '', ?, ?, ?)", (*values, _checksum(*values)))
+        database.execute("INSERT INTO records VALUES (5, 1, ?, ?, '', ?, ?, '', '', ?)", (*values, _checksum(*values)))
+        database.execute("UPDATE leader SET last_sequence = 5")
 
 
 def save_newer_snapshot(home):
     with closing(open_journal(home)) as journal:
-        journal.save_snapshot(journal.last_sequence(), {"version": 99})
+        journal.save_snapshot(journal.last_sequence, {"version": 99})
 
 
 INCOMPATIBLE = {
-    "schema version 0": lambda home: execute(home, "PRAGMA user_version=0"),
-    "schema version 99": lambda home: execute(home, "PRAGMA user_version=99"),
+    "schema version 0": lambda home: execute(home, "DROP TABLE alembic_version"),
+    "schema version 99": lambda home: execute(home, "UPDATE alembic_version SET version_num = '99'"),
     "snapshot has schema version 99": save_newer_snapshot,
     "unknown kind 'future-kind'": append_unknown_kind,
 }
@@ -179,12 +184,5 @@ def test_incompatible_journal_refused(home, reason):
 
 def test_unknown_kind_not_written(home):
     with closing(open_journal(home)) as journal, pytest.raises(ValueError, match="Unknown record kind"):
-        journal.append(1, 0, "future-kind", "", "", {})
+        append(journal, "future-kind")
     assert holders(home) == {"bob", "admin"}
-
-
-def test_old_usage_store_refused(tmp_path):
-    with closing(sqlite3.connect(tmp_path / "usage.sqlite")) as database:
-        database.execute("CREATE TABLE usage (hour)")
-    with pytest.raises(IncompatibleSchemaError, match=r"schema version 0.*Run that version"):
-        UsageStore(tmp_path / "usage.sqlite")

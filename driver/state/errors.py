@@ -1,0 +1,35 @@
+"""Errors of the state store. This module does not import SQLAlchemy."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from computemesh.exceptions import ConfigurationError, DriverError
+
+
+class IncompatibleSchemaError(ConfigurationError):
+    """Stored data was written by an incompatible version of ComputeMesh."""
+
+
+class UnusableJournalError(ConfigurationError):
+    """The journal is missing, damaged or outdated."""
+
+
+class NotLeaderError(DriverError):
+    """A write was refused, because the writer does not hold the current term."""
+
+
+def unusable_journal_error(path: Path, reason: object) -> UnusableJournalError:
+    """Return the error for a journal that the driver must not start with."""
+    return UnusableJournalError(
+        f"The journal {path} cannot be used ({reason}). Starting with it could undo revocations. "
+        "Restore your newest backup if you have one, then run `mesh recover`."
+    )
+
+
+def incompatible_journal_error(path: Path, reason: object) -> IncompatibleSchemaError:
+    """Return the error for an intact journal that this version cannot read."""
+    return IncompatibleSchemaError(
+        f"The journal {path} was written by another version of ComputeMesh ({reason}). Run that version, or move "
+        f"{path}* to another directory and run `mesh recover`. All nodes and users then need a new token."
+    )

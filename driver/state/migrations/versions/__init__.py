@@ -1,0 +1,1 @@
+"""One module per Alembic revision. A revision defines its own tables, because `schema` changes later."""
