@@ -78,12 +78,6 @@ properties:
             type: [string, number]
             format: duration
             exclusiveMinimum: 0
-          delegation-lifetime:
-            description: >-
-              Validity of the certificate with which a task submits other tasks. It is renewed automatically.
-            type: [string, number]
-            format: duration
-            exclusiveMinimum: 0
           token-lifetime:
             description: Default validity of an enrollment token.
             type: [string, number]
@@ -98,6 +92,48 @@ properties:
             type: [string, number]
             format: duration
             exclusiveMinimum: 0
+      clusters:
+        type: object
+        properties:
+          idle-timeout:
+            description: >-
+              Time after which the driver stops a cluster without clients, unfinished tasks, named jobs or datasets.
+            type: [string, number]
+            format: duration
+            exclusiveMinimum: 0
+          worker-idle-timeout:
+            description: >-
+              Time after which a worker without tasks or results is retired.
+            type: [string, number]
+            format: duration
+            exclusiveMinimum: 0
+          warm-workers:
+            description: >-
+              Number of workers that a cluster keeps while a client is connected. Other users can take their slots.
+            type: integer
+            minimum: 0
+          grace-period:
+            description: >-
+              Time for which running tasks may occupy slots that another cluster is due. They are then preempted.
+            type: [string, number]
+            format: duration
+            minimum: 0
+          certificate-lifetime:
+            description: >-
+              Validity of the certificates within a cluster. They are renewed automatically.
+            type: [string, number]
+            format: duration
+            exclusiveMinimum: 0
+          scheduler-memory:
+            description: >-
+              Memory limit of each scheduler. A scheduler that exceeds it is restarted.
+            type: [string, number]
+            format: bytes
+            exclusiveMinimum: 0
+          allow-unsandboxed:
+            description: >-
+              Whether several users may have clusters although the driver's machine cannot isolate their schedulers.
+            type: boolean
       pools:
         description: >-
           Membership rules by pool name, such as `gpu: "vram >= 8GB"` or `night: "calendar('weekdays 18:00-08:00')"`.

@@ -15,10 +15,17 @@ computemesh:
     metrics-retention: 1 hour
     event-retention: 400 days
     certificate-lifetime: 30 days
-    delegation-lifetime: 1 hour
     token-lifetime: 1 hour
     enrollments-per-minute: 20
     max-clock-skew: 5 minutes
+  clusters:
+    idle-timeout: 10 minutes
+    worker-idle-timeout: 2 minutes
+    warm-workers: 4
+    grace-period: 2 minutes
+    certificate-lifetime: 1 day
+    scheduler-memory: 4 GB
+    allow-unsandboxed: false
   pools: {}
   sites: {}
   savings:

@@ -168,6 +168,8 @@ class Sample:
     """Length of the interval, measured with the agent's monotonic clock."""
     available: bool = False
     """Whether the node was available and had a worker during the interval."""
+    user_cpu: tuple[tuple[str, float], ...] = ()
+    """The part of `cpu_mesh` used by each mesh user's processes, as pairs of name and percentage."""
 
     @property
     def cpu_owner(self) -> float:
@@ -193,7 +195,7 @@ class Reliability:
 
 @dataclass(frozen=True, slots=True)
 class Node:
-    """The driver's current view of a node."""
+    """The driver's current view of a node. Each scheduler gets a copy with the values for its own cluster."""
 
     info: NodeInfo
     sample: Sample | None = None
@@ -207,7 +209,9 @@ class Node:
     """The agent's explanation of `harvest`, including when it will change."""
     task_allowlist: TaskAllowlist = ALLOW_ALL_TASKS
     worker: str = ""
-    """Address of the node's Dask worker, or empty if there is none."""
+    """Address of the cluster's Dask worker on this node. Empty if there is none, and outside a scheduler."""
+    slots: int | None = None
+    """Slots that the cluster may use on this node. None sets no limit, as on an external Dask cluster."""
     accepts_migrations: bool = False
     rejection_reason: str = ""
     """Why the driver does not admit the node, or empty if it does."""

@@ -23,8 +23,10 @@ from urllib.parse import quote
 
 from computemesh._version import __version__
 from computemesh.exceptions import AuthenticationError, DriverError, DriverUnreachableError, RequestRejectedError
+from computemesh.models.clusters import ClusterCredentials, ClusterInfo, ClusterOptions, ClusterRequest
 from computemesh.net import discovery
 from computemesh.net.address import format_address, is_loopback, parse_address
+from computemesh.protocol.codec import from_builtins, to_builtins
 from computemesh.security.certificates import (
     MeshSSLContext,
     Role,
@@ -68,17 +70,9 @@ class DriverStatus:
 
     mesh: str
     """The CA fingerprint, which identifies the mesh."""
-    scheduler: str
-    """Address of the Dask scheduler. Empty while the scheduler is starting."""
     versions: Versions
-    scheduler_started: float = 0.0
-    """Unix time of the scheduler's latest start, for display."""
-    scheduler_starts: int = 0
-    """Number of scheduler starts. If it changes, existing futures are lost."""
     scheduler_sandbox: str = "off"
     """``bubblewrap``, ``landlock``, ``seccomp`` or ``off``. Only the first two hide the driver's files."""
-    scheduler_certificates: tuple[str, ...] = ()
-    """Digests of the scheduler's valid certificates."""
 
 
 def local_versions() -> Versions:
@@ -311,14 +305,43 @@ class DriverClient:
         return _request(self._connect(None), "DELETE", path)
 
     def status(self) -> DriverStatus:
-        """Return the driver's status, including the scheduler address and the versions."""
-        from computemesh.protocol.codec import from_builtins
-
+        """Return the driver's status, including its versions."""
         return from_builtins(self.get("/v1/status"), DriverStatus)
 
     def nodes(self) -> tuple[dict[str, Any], ...]:
         """Return all nodes, in the format of ``mesh nodes --json``."""
         return tuple(self.get("/v1/nodes"))
+
+    def start_cluster(self, request: ClusterRequest) -> ClusterInfo:
+        """Start a cluster, or return the caller's matching one. Its scheduler may still be starting.
+
+        The error has the status 428 if the driver lacks wheels of the environment. Upload them and call this again.
+        """
+        return from_builtins(self.post("/v1/clusters", to_builtins(request)), ClusterInfo)
+
+    def clusters(self) -> list[ClusterInfo]:
+        """Return the caller's clusters, or all clusters for an administrator."""
+        return from_builtins(self.get("/v1/clusters"), list[ClusterInfo])
+
+    def cluster(self, cluster: str, wait: float = 0.0) -> ClusterInfo:
+        """Return a cluster. Wait up to `wait` seconds while its scheduler starts or installs packages."""
+        return from_builtins(self.get(f"/v1/clusters/{cluster}?wait={round(wait * 1000)}"), ClusterInfo)
+
+    def cluster_credentials(self, cluster: str) -> ClusterCredentials:
+        """Return a new client certificate for one of the caller's own clusters."""
+        return from_builtins(self.post(f"/v1/clusters/{cluster}/credentials"), ClusterCredentials)
+
+    def configure_cluster(self, cluster: str, options: ClusterOptions) -> ClusterInfo:
+        """Replace the options of a cluster."""
+        return from_builtins(self.post(f"/v1/clusters/{cluster}/options", to_builtins(options)), ClusterInfo)
+
+    def cluster_logs(self, cluster: str, count: int = 200) -> list[str]:
+        """Return the last `count` lines that the scheduler and its environment build have logged."""
+        return from_builtins(self.get(f"/v1/clusters/{cluster}/logs?count={count}"), list[str])
+
+    def stop_cluster(self, cluster: str) -> None:
+        """Stop a cluster. Its tasks and results are lost."""
+        self.delete(f"/v1/clusters/{cluster}")
 
     def explain_placement(self, key: str) -> dict[str, Any]:
         """Return the scheduler's explanation of where task `key` runs, or why it is unschedulable."""
@@ -365,11 +388,11 @@ def rediscover_driver(identity: Identity) -> Identity | None:
     Returns
     -------
     Identity or None
-        The identity with the new address, which is also saved to disk. None if no driver was found, if the driver
-        is on this machine, or if the identity is delegated (issued to a task).
+        The identity with the new address, which is also saved to disk. None if no driver was found, or if the
+        driver is on this machine.
     """
     now = time.monotonic()
-    if identity.delegated or is_loopback(identity.driver) or now < _next_search.get(identity.directory, now):
+    if is_loopback(identity.driver) or now < _next_search.get(identity.directory, now):
         return None
     address = _find_driver(identity)
     if address is None:

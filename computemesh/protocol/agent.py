@@ -1,7 +1,8 @@
 """Messages between an agent and the driver, exchanged over a WebSocket.
 
 In migration and snapshot messages, ``name`` identifies a migratable task process. ``transfer_id`` identifies one
-migration or snapshot of that process.
+migration or snapshot of that process. Users choose both, so they are unique only within a ``cluster``. The driver sets
+that field.
 """
 
 from __future__ import annotations
@@ -11,6 +12,8 @@ from typing import Any
 
 import msgspec
 
+from computemesh.models.clusters import AllocationStatus, ClusterCredentials
+from computemesh.models.environment import EnvironmentSpec
 from computemesh.models.node import (
     ALLOW_ALL_TASKS,
     HarvestState,
@@ -24,7 +27,7 @@ from computemesh.protocol.base import Message, NodeEvent
 from computemesh.security.allowlist import AllowlistUpdate
 
 WORKER_DIED = "worker-died"
-"""Kind of the `NodeEvent` for an unexpected worker exit. Its data holds the ``worker`` address and the ``reason``."""
+"""Kind of the `NodeEvent` for an unexpected worker exit. Its data has ``cluster``, ``worker`` and ``reason``."""
 
 # Agent to driver
 
@@ -54,8 +57,7 @@ class Heartbeat(Message, frozen=True, kw_only=True, tag="heartbeat"):
     """One sentence that explains `harvest`."""
     task_allowlist: TaskAllowlist = ALLOW_ALL_TASKS  # The tasks that the owner allows.
     network: NetworkStats = NetworkStats()
-    worker: str = ""
-    """Address of the node's Dask worker, or empty if there is none."""
+    allocations: tuple[AllocationStatus, ...] = ()
     migration_address: str = ""
     """``host:port`` for incoming migrations, or empty if the node cannot accept them."""
 
@@ -87,6 +89,7 @@ class MigrationStatus(Message, frozen=True, kw_only=True, tag="migration-status"
     - ``inventory``: a node holds snapshots of the process and asks whether they are still needed.
     """
 
+    cluster: str
     transfer_id: str
     phase: str
     text: str = ""
@@ -112,6 +115,7 @@ class ProcessInfo:
     """Key of the task that the process belongs to."""
     duty_cycle: float = 1.0
     """See `ThrottleTask`."""
+    cluster: str = ""
 
 
 class ProcessList(Message, frozen=True, kw_only=True, tag="process-list"):
@@ -138,8 +142,6 @@ AgentToDriver = Hello | Heartbeat | NodeEvent | Leaving | MigrationStatus | Proc
 class Welcome(Message, frozen=True, kw_only=True, tag="welcome"):
     """The response to `Hello` when the driver accepts the connection."""
 
-    scheduler: str
-    """Address of the Dask scheduler, such as ``tls://10.0.0.1:8791``."""
     heartbeat_interval: float  # seconds
     allowlist: AllowlistUpdate = msgspec.field(default_factory=AllowlistUpdate)  # The valid certificates.
     rules: dict[str, dict[str, Any]] = {}
@@ -153,6 +155,34 @@ class HeartbeatAck(Message, frozen=True, kw_only=True, tag="heartbeat-ack"):
     unschedulable_reasons: tuple[str, ...] = ()
     persisted_sequence: int = 0
     """Last heartbeat of this connection whose samples are on disk. Later samples are resent after a reconnect."""
+
+
+class ConfigureAllocation(Message, frozen=True, kw_only=True, tag="configure-allocation"):
+    """Create or update the allocation of the cluster ``credentials.cluster``. A new allocation has no slots.
+
+    The driver sends this again after a reconnect, and when the certificate, the environment or the revocations change.
+    A running worker continues. An environment changes only by added packages, which are installed in place.
+    """
+
+    user: str
+    credentials: ClusterCredentials
+    environment: EnvironmentSpec
+    revoked_nodes: dict[str, float] = {}
+    """See `computemesh.security.peer_verification.PeerVerifier.revoke`."""
+
+
+class SetAllocations(Message, frozen=True, kw_only=True, tag="set-allocations"):
+    """Set the slots of all allocations. The agent removes the allocations that are not listed.
+
+    An agent keeps its allocations while the driver is unreachable. It discards them when it evicts its workers.
+    """
+
+    slots: dict[str, int]
+    """The granted slots by cluster. A worker without slots keeps running and keeps its results."""
+    grace_period: float
+    """Seconds for which running tasks may occupy slots that were granted to another cluster."""
+    stopped: tuple[str, ...] = ()
+    """Removed clusters whose schedulers no longer exist. Their workers are killed without copying their results."""
 
 
 class PolicyUpdate(Message, frozen=True, kw_only=True, tag="policy-update"):
@@ -194,6 +224,7 @@ class WakePeer(Message, frozen=True, kw_only=True, tag="wake-peer"):
 class PrepareMigration(Message, frozen=True, kw_only=True, tag="prepare-migration"):
     """Accept a process from the node `source`. Agents reject transfers that were not announced this way."""
 
+    cluster: str
     transfer_id: str
     name: str
     source: str
@@ -204,6 +235,7 @@ class PrepareMigration(Message, frozen=True, kw_only=True, tag="prepare-migratio
 class StartMigration(Message, frozen=True, kw_only=True, tag="start-migration"):
     """Migrate a process. `destination` is the ``host:port`` of the target's agent."""
 
+    cluster: str
     transfer_id: str
     name: str
     destination: str
@@ -216,6 +248,7 @@ class StartMigration(Message, frozen=True, kw_only=True, tag="start-migration"):
 class MigrationResolved(Message, frozen=True, kw_only=True, tag="migration-resolved"):
     """Finish a migration: resume this node's copy of the process if `resume` is true, otherwise kill it."""
 
+    cluster: str
     transfer_id: str
     resume: bool
 
@@ -223,14 +256,16 @@ class MigrationResolved(Message, frozen=True, kw_only=True, tag="migration-resol
 class TakeSnapshot(Message, frozen=True, kw_only=True, tag="take-snapshot"):
     """Take a snapshot named `transfer_id`, and replicate it if `destination` holds a target's address."""
 
+    cluster: str
     transfer_id: str
     name: str
     destination: str
 
 
 class PruneSnapshots(Message, frozen=True, kw_only=True, tag="prune-snapshots"):
-    """Delete the snapshots of a process except those in `keep`. An empty `name` selects all processes."""
+    """Delete the snapshots of a process except those in `keep`. An empty `name` selects the whole cluster."""
 
+    cluster: str
     name: str
     keep: tuple[str, ...]
 
@@ -245,6 +280,7 @@ class ThrottleTask(Message, frozen=True, kw_only=True, tag="throttle-task"):
     """Pause, throttle or resume the processes of a task."""
 
     request_id: int
+    cluster: str
     key: str
     duty_cycle: float
     """Fraction of the time that the task may run, from 0 (paused) to 1 (not throttled)."""
@@ -263,6 +299,8 @@ DriverToAgent = (
     Welcome
     | HeartbeatAck
     | AllowlistUpdate
+    | ConfigureAllocation
+    | SetAllocations
     | PolicyUpdate
     | WakePeer
     | Leave

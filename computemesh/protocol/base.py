@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 
-PROTOCOL_VERSION = 3
+PROTOCOL_VERSION = 4
 """Agents and drivers refuse a peer with a different version.
 
 Increment it when an older peer could misinterpret a message. A new field with a default or a new agent-driver message

@@ -1,4 +1,4 @@
-"""Messages between the driver and its scheduler process, exchanged over a Unix socket.
+"""Messages between the driver and a cluster's scheduler process, exchanged over a Unix socket.
 
 The scheduler has no connection to the agents. The driver translates its migration and snapshot requests into the
 commands in `computemesh.protocol.agent`, where their fields are described.
@@ -14,9 +14,9 @@ from typing import Any, get_type_hints
 import msgspec
 
 from computemesh._version import __version__
+from computemesh.models.clusters import ClusterCredentials, Demand
 from computemesh.models.node import Node
 from computemesh.protocol.base import Message
-from computemesh.security.allowlist import AllowlistUpdate
 
 _NODE_TYPES = get_type_hints(Node)
 _METRIC_FIELDS = {"sample", "network", "harvest_reason"}
@@ -77,16 +77,26 @@ class SchedulerRequest(Message, frozen=True, kw_only=True, tag="scheduler-reques
     """Timeout for ``drain``."""
     node: str = ""
     """The target of ``migrate``, or the node whose tasks to list."""
-    user: str = ""
-    """The user on whose behalf the request is made."""
 
 
-class DelegateResponse(Message, frozen=True, kw_only=True, tag="delegate-response"):
-    """The certificate for a `DelegateRequest`, or an error."""
+class ConfigureScheduler(Message, frozen=True, kw_only=True, tag="configure-scheduler"):
+    """The driver's first message on each connection. It is sent again when a field changes."""
 
-    certificate: str = ""
-    serial: str = ""
+    user: str
+    credentials: ClusterCredentials
+    revoked_nodes: dict[str, float] = {}
+    """See `computemesh.security.peer_verification.PeerVerifier.revoke`."""
+    environment: str = ""
+    """Digest of the scheduler's environment. A new value means that packages were added."""
+
+
+class AllocationNotice(Message, frozen=True, kw_only=True, tag="allocation-notice"):
+    """Tells the scheduler why its cluster has fewer slots than it needs."""
+
+    waiting_reason: str = ""
+    """One or two sentences for the user, or empty if the cluster is not waiting."""
     error: str = ""
+    """If not empty, no node can run a worker of this cluster. Tasks that have no worker fail with this message."""
 
 
 class MigrationStatusRelay(Message, frozen=True, kw_only=True, tag="migration-status"):
@@ -99,15 +109,22 @@ class MigrationStatusRelay(Message, frozen=True, kw_only=True, tag="migration-st
     data: dict[str, Any] = {}
 
 
-DriverToScheduler = NodesSnapshot | NodesDelta | WorkerDied | AllowlistUpdate | SchedulerRequest | MigrationStatusRelay
+DriverToScheduler = (
+    ConfigureScheduler
+    | NodesSnapshot
+    | NodesDelta
+    | AllocationNotice
+    | WorkerDied
+    | SchedulerRequest
+    | MigrationStatusRelay
+)
 
 # Scheduler to driver
 
 
 class SchedulerStarted(Message, frozen=True, kw_only=True, tag="started"):
-    """The scheduler is listening at `address`."""
+    """The scheduler accepts connections."""
 
-    address: str
     started_at: float
     """Seconds since the epoch."""
     orphaned: bool = False
@@ -140,14 +157,18 @@ class WorkerUpdate(Message, frozen=True, kw_only=True, tag="worker-update"):
     """See `Node.speed`."""
 
 
-class DelegateRequest(Message, frozen=True, kw_only=True, tag="delegate-request"):
-    """Issue a certificate for `user` to that user's task `key`, which runs on `node`."""
+class DemandReport(Message, frozen=True, kw_only=True, tag="demand-report"):
+    """The cluster's need for slots. The scheduler sends it on each connection, and then after each change."""
 
-    user: str
-    node: str
-    key: str
-    request: str
-    """Certificate signing request in PEM format."""
+    demand: tuple[Demand, ...] = ()
+    busy: dict[str, int] = {}
+    """Slots that assigned tasks occupy, by node. The allocator prefers not to move these slots."""
+    data_nodes: tuple[str, ...] = ()
+    """Nodes whose workers hold results, actors or checkpoints. Such workers are not retired for being idle."""
+    clients: int = 0
+    """Number of connected clients, without those of tasks."""
+    retained: bool = False
+    """Whether the cluster has unfinished tasks, named jobs or published datasets, which must outlive its clients."""
 
 
 class MigrationRequest(Message, frozen=True, kw_only=True, tag="migration-request"):
@@ -187,7 +208,7 @@ class PruneSnapshotsRequest(Message, frozen=True, kw_only=True, tag="prune-snaps
 
 
 TransferRequest = MigrationRequest | ResolveMigrationRequest | SnapshotRequest | PruneSnapshotsRequest
-SchedulerToDriver = SchedulerStarted | SchedulerLog | SchedulerEvent | WorkerUpdate | DelegateRequest | TransferRequest
+SchedulerToDriver = SchedulerStarted | SchedulerLog | SchedulerEvent | WorkerUpdate | DemandReport | TransferRequest
 
 
 def defer_metric_updates(previous: Mapping[str, Node], current: Iterable[Node]) -> list[Node]:

@@ -1,7 +1,7 @@
 """A local copy of the driver's list of valid certificates.
 
-The CA's signature does not show that the driver issued a certificate, or that the certificate is still valid. The
-scheduler, agents and workers therefore keep this list. It stays in effect while the driver is down.
+The CA's signature does not show that the driver issued a certificate, or that the certificate is still valid. Agents
+therefore keep this list for their connections to each other. It stays in effect while the driver is down.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from computemesh.security.certificates import Peer
 
 
 class AllowlistUpdate(Message, frozen=True, kw_only=True, tag="allowlist"):
-    """Driver → scheduler, driver → agent, agent → worker: the valid certificates."""
+    """The driver's message to an agent that lists the valid certificates."""
 
     valid: dict[str, str] = msgspec.field(default_factory=dict)
     """The holder's name for each certificate digest (its SHA-256)."""

@@ -1,4 +1,4 @@
-"""X.509 certificates and TLS contexts. Each mesh has one CA, which issues short-lived certificates.
+"""X.509 certificates and TLS contexts. Each mesh and each cluster has its own CA.
 
 A certificate has the subject alternative name ``mesh://<role>/<name>``. The CA sets the role and name, and ignores the
 subject of the signing request. `MeshSSLContext` checks the peer's role during the handshake.
@@ -22,7 +22,6 @@ from computemesh.utils.errors import log_and_suppress
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
     from cryptography.x509 import Certificate, CertificateSigningRequest, GeneralName, Name
-    from distributed.comm import Comm
 
 CLOCK_SKEW_MARGIN = datetime.timedelta(minutes=5)
 """Certificates are backdated by this amount to tolerate clock skew."""
@@ -76,11 +75,6 @@ def parse_peer(certificate: Mapping[str, Any] | None, der: bytes | None = None) 
     return None
 
 
-def get_comm_peer(comm: Comm) -> Peer | None:
-    """Return the peer of a Dask connection, or None if it has no mesh certificate."""
-    return parse_peer((getattr(comm, "extra_info", None) or {}).get("peercert"))
-
-
 def generate_key() -> EllipticCurvePrivateKey:
     """Generate a P-256 private key."""
     from cryptography.hazmat.primitives.asymmetric import ec
@@ -130,13 +124,13 @@ def _common_name(name: str) -> Name:
     return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name[:64])])  # X.509 allows at most 64 characters.
 
 
-def create_ca(now: datetime.datetime) -> tuple[EllipticCurvePrivateKey, Certificate]:
+def create_ca(now: datetime.datetime, title: str = "ComputeMesh CA") -> tuple[EllipticCurvePrivateKey, Certificate]:
     """Create the key and the self-signed certificate of a CA, valid for ten years."""
     from cryptography import x509
     from cryptography.hazmat.primitives import hashes
 
     key = generate_key()
-    name = _common_name("ComputeMesh CA")
+    name = _common_name(title)
     usage = x509.KeyUsage(
         digital_signature=False, content_commitment=False, key_encipherment=False, data_encipherment=False,
         key_agreement=False, key_cert_sign=True, crl_sign=True, encipher_only=False, decipher_only=False,
@@ -258,6 +252,8 @@ class MeshSSLContext(ssl.SSLContext):
     sslsocket_class = _RoleCheckedSocket
     sslobject_class = _RoleCheckedObject
     expected_roles: frozenset[Role] = frozenset()
+    server_name: str = ""
+    """If set, every connection sends this name in the TLS server name indication (SNI) instead of the host name."""
     _files: tuple[Path, Path] | None = None
     _loaded_mtime: int = 0
 
@@ -309,11 +305,15 @@ class MeshSSLContext(ssl.SSLContext):
     def wrap_socket(self, *args: Any, **kwargs: Any) -> ssl.SSLSocket:
         """Reload the certificate if it changed, then wrap the socket."""
         self._reload_certificate()
+        if self.server_name:
+            kwargs["server_hostname"] = self.server_name
         return super().wrap_socket(*args, **kwargs)
 
     def wrap_bio(self, *args: Any, **kwargs: Any) -> ssl.SSLObject:
         """Reload the certificate if it changed, then wrap the buffers."""
         self._reload_certificate()
+        if self.server_name:
+            kwargs["server_hostname"] = self.server_name
         return super().wrap_bio(*args, **kwargs)
 
     def _reload_certificate(self) -> None:

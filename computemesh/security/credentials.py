@@ -6,7 +6,6 @@ The ComputeMesh home directory contains::
     user/       created by `mesh login`, with a user or admin token
     node/       created by `mesh join`
     driver/     the driver's CA, certificate and journal
-    scheduler/  the scheduler's identity, issued and renewed by the driver
     logs/       log files
 
 Identity files have mode 0600 and are replaced atomically.
@@ -39,8 +38,6 @@ class Identity:
     role: Role
     name: str
     driver: str
-    delegated: bool = False
-    """Whether this is a task's short-lived certificate. See `computemesh.security.delegation`."""
     previous_addresses: tuple[str, ...] = ()
     """Former addresses of the driver. They may work again after this machine changes networks."""
 
@@ -113,8 +110,6 @@ def save_identity(identity: Identity, authority: bytes, certificate: bytes, key:
 def save_identity_metadata(identity: Identity) -> None:
     """Write ``identity.json``."""
     metadata: dict[str, object] = {"role": identity.role, "name": identity.name, "driver": identity.driver}
-    if identity.delegated:
-        metadata["delegated"] = "yes"
     if identity.previous_addresses:
         metadata["previous_addresses"] = identity.previous_addresses
     write_private(identity.directory / "identity.json", json.dumps(metadata).encode())
@@ -138,7 +133,6 @@ def load_identity(directory: Path) -> Identity:
             Role(metadata["role"]),
             str(metadata["name"]),
             str(metadata["driver"]),
-            bool(metadata.get("delegated")),
             tuple(str(address) for address in metadata.get("previous_addresses", ())),
         )
     except FileNotFoundError:

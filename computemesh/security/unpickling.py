@@ -1,25 +1,15 @@
-"""Wrap Dask's unpickler to refuse pickles from untrusted peers, and to recover from unpickling errors.
-
-Dask's ``deserialize=False`` is not enough: `distributed.protocol.core` still unpickles parts of a message.
-"""
+"""Wrap Dask's unpickler to recover from unpickling errors."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from contextvars import ContextVar
 from types import SimpleNamespace
 from typing import Any, TypeVar
 
 T = TypeVar("T")
 
-
-class PickleRefusedError(Exception):
-    """A message that was read inside `refuse_pickles` contained a pickle."""
-
-
-_refusing: ContextVar[bool] = ContextVar("computemesh_refusing_pickles", default=False)
 unpickle_error_handler: ContextVar[Callable[[Exception], object] | None] = ContextVar(
     "computemesh_unpickle_error_handler", default=None
 )
@@ -53,8 +43,6 @@ def install_unpickler() -> None:
     original = core.pickle
 
     def loads(data: bytes, *, buffers: Any = ()) -> object:
-        if _refusing.get():
-            raise PickleRefusedError("this message may not contain a pickle")
         try:
             return retry_partial_import(lambda: original.loads(data, buffers=buffers))
         except Exception as error:  # Unpickling runs user code, which can raise anything.
@@ -64,13 +52,3 @@ def install_unpickler() -> None:
             return handler(error)
 
     core.pickle = SimpleNamespace(loads=loads, dumps=original.dumps, guarded=True)  # type: ignore[assignment]
-
-
-@contextmanager
-def refuse_pickles() -> Iterator[None]:
-    """Make the wrapper raise `PickleRefusedError` in the current asyncio task."""
-    token = _refusing.set(True)
-    try:
-        yield
-    finally:
-        _refusing.reset(token)
