@@ -1,0 +1,48 @@
+"""Gives a task process, and the processes that it starts, access to the task's cluster."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from computemesh.security.dask_tls import ClusterSecurity
+
+CREDENTIALS_VARIABLE = "COMPUTEMESH_CLUSTER_CREDENTIALS"
+"""Names the directory with the cluster's credentials. The worker sets it for itself and its descendants."""
+
+_secede: Callable[[], None] | None = None
+
+
+def install(secede: Callable[[], None] | None) -> None:
+    """Set the function by which this process frees the slot of its task."""
+    global _secede
+    _secede = secede
+
+
+def get_task_security() -> ClusterSecurity | None:
+    """Return the credentials of the cluster that runs this process, or None outside a mesh task.
+
+    A client that uses them must have a name that starts with ``worker-``, so that it does not keep the cluster running.
+
+    Examples
+    --------
+    >>> security = get_task_security()  # doctest: +SKIP
+    >>> client = Client(security.scheduler_address, security=security, name="worker-task")  # doctest: +SKIP
+    """
+    if not (directory := os.environ.get(CREDENTIALS_VARIABLE)):
+        return None
+    from computemesh.security.dask_tls import ClusterSecurity
+
+    return ClusterSecurity(Path(directory))
+
+
+def secede_task() -> None:
+    """Free the slot of the task in this process, because it will wait for other tasks.
+
+    This is `distributed.secede` for task processes. Repeated calls, and calls in other processes, do nothing.
+    """
+    if _secede is not None:
+        _secede()
