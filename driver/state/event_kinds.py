@@ -13,7 +13,7 @@ from collections.abc import Mapping
 STATE_CHANGES = frozenset({
     "certificate-issued", "certificates-revoked", "session-created", "token-created", "token-revoked", "token-used",
     "node-enrolled", "node-removed", "node-info-updated", "node-labeled", "node-availability-ended", "quorum-mismatch",
-    "node-cordoned", "node-uncordoned", "node-draining", "node-drained",
+    "node-cordoned", "node-uncordoned", "node-draining", "node-drained", "quota-updated",
 })
 """Kinds that change the cluster state. All others are informational."""
 DRIVER_EVENTS = frozenset({

@@ -12,6 +12,7 @@ from typing import Any
 from computemesh.driver.state.database import IncompatibleSchemaError
 from computemesh.driver.state.event_kinds import KNOWN_KINDS, STATE_CHANGES
 from computemesh.models.node import RELIABILITY_HALF_LIFE, NodeInfo, Reliability
+from computemesh.models.quota import QuotaOverrides
 from computemesh.protocol.codec import from_builtins, to_builtins
 from computemesh.security.allowlist import AllowlistUpdate
 from computemesh.security.certificates import Peer, Role
@@ -116,6 +117,8 @@ class ClusterState:
         self.revoked_serials: set[int] = set()
         self.sessions: dict[str, Session] = {}
         """Browser sessions by cookie hash."""
+        self.quotas: dict[str, QuotaOverrides] = {}
+        """The quota fields that administrators have set, by user. The default is stored under ``*``."""
 
     def apply(self, record: JournalRecord) -> None:
         """Apply a record. Raise `IncompatibleSchemaError` for an unknown kind, since it could be a revocation."""
@@ -170,6 +173,7 @@ class ClusterState:
             "certificates": [[str(serial), to_builtins(issued)] for serial, issued in self.certificates.items()],
             "revoked_serials": [str(serial) for serial in self.revoked_serials],
             "sessions": to_builtins(self.sessions),
+            "quotas": {user: dict(overrides) for user, overrides in self.quotas.items()},
         }
 
     def restore(self, snapshot: dict[str, Any]) -> None:
@@ -183,6 +187,7 @@ class ClusterState:
         }
         self.revoked_serials = {int(serial) for serial in snapshot["revoked_serials"]}
         self.sessions = {digest: from_builtins(session, Session) for digest, session in snapshot["sessions"].items()}
+        self.quotas = {user: dict(overrides) for user, overrides in snapshot.get("quotas", {}).items()}
 
     # One handler for each kind in STATE_CHANGES.
 
@@ -223,6 +228,12 @@ class ClusterState:
         for key in user_sessions[: max(0, len(user_sessions) + 1 - MAX_SESSIONS_PER_USER)]:
             del self.sessions[key]
         self.sessions[record.data["digest"]] = session
+
+    def _on_quota_updated(self, record: JournalRecord) -> None:
+        if overrides := record.data["overrides"]:
+            self.quotas[record.data["user"]] = dict(overrides)
+        else:
+            self.quotas.pop(record.data["user"], None)
 
     def _on_node_enrolled(self, record: JournalRecord) -> None:
         previous = self.nodes.get(record.node)

@@ -1,0 +1,1 @@
+"""Fair share: quotas, and the allocation of the nodes' slots to clusters."""

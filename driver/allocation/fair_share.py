@@ -1,0 +1,338 @@
+"""Weighted dominant-resource fairness, reached from the current grants with few changes.
+
+A user's *share* is the largest fraction of the mesh's slots, memory or GPUs that their tasks hold, divided by their
+weight (Ghodsi et al., "Dominant Resource Fairness", NSDI 2011). The user with the smallest share is served next.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Callable, Iterator
+from operator import attrgetter
+
+from computemesh.driver.allocation.ledger import Cluster, Group, Ledger, User, count_fitting
+from computemesh.driver.allocation.node_sets import NodeSet, iterate
+
+HYSTERESIS_FRACTION = 0.1
+HYSTERESIS_SLOT_SECONDS = 1.0
+"""A holder keeps a contested slot until its usage exceeds the other user's by this fraction plus this amount."""
+MAX_PASSES = 8
+SEARCH_BUDGET = 8000
+"""Number of unsuitable nodes that a round examines. Each user has an equal part, and cannot exhaust another's."""
+_MIN_SEARCH_BUDGET = 16
+
+Rank = tuple[int, float, float]
+"""The order in which tasks of different users deserve resources. The lowest rank comes first."""
+
+
+class FairShare:
+    """Decides the grants of one round, and records them in the ledger."""
+
+    def __init__(self, ledger: Ledger) -> None:
+        self._ledger = ledger
+        self._users = [user for user in ledger.users.values() if any(cluster.groups for cluster in user.clusters)]
+        self._priorities = sorted({cluster.priority for cluster in ledger.clusters if cluster.groups})
+        self._groups = sorted(ledger.iterate_groups(), key=attrgetter("width"), reverse=True)
+        self._budgets = {user: max(_MIN_SEARCH_BUDGET, SEARCH_BUDGET // len(self._users)) for user in self._users}
+        self._full: dict[Group, NodeSet] = {}
+        """The nodes on which a group did not fit during this pass, although they have a free slot."""
+        demand = sum(group.pending * group.size[0] for group in self._groups if group.eligible)
+        usage = sum(user.usage for user in self._users)
+        self._usage_scale = min(1.0, demand / ledger.totals[0]) / usage if usage and demand else 0.0
+        """Converts slot-seconds to an average fraction of the mesh."""
+
+    def run(self) -> None:
+        """Keep the current grants that serve demand, then improve on them until no user can gain."""
+        for cluster in sorted(self._ledger.clusters, key=attrgetter("priority"), reverse=True):
+            self._keep(cluster)
+        for _ in range(MAX_PASSES):
+            if not self._run_pass():
+                break
+
+    def _keep(self, cluster: Cluster) -> None:
+        ledger = self._ledger
+        for group in cluster.groups:
+            nodes = list(iterate(group.eligible & cluster.existing))
+            nodes.sort(key=cluster.held.__getitem__, reverse=True)
+            # Demand that suffices for all held slots needs no separate pass for the busy ones.
+            saturated = group.pending >= sum(cluster.held.values()) and cluster.user.quota.max_slots is None
+            for limits in (cluster.held,) if saturated else (cluster.busy, cluster.held):
+                for node in nodes:
+                    if not group.pending:
+                        break
+                    tasks = (limits[node] - cluster.granted.get(node, 0)) // group.size[0]
+                    if tasks > 0 and (tasks := min(tasks, ledger.count_room(group, node))):
+                        ledger.grant(group, node, tasks)
+
+    def _run_pass(self) -> bool:
+        """Serve users in order of rank until each is satisfied or blocked. Return whether anything changed."""
+        self._full.clear()
+        queues = {
+            user.name: {
+                cluster: [group for group in reversed(cluster.groups) if group.pending and group.eligible]
+                for cluster in user.clusters
+            }
+            for user in self._users
+        }
+        heap: list[tuple[Rank, str, Group]] = []
+
+        def enqueue(name: str) -> None:
+            if waiting := [cluster for cluster, groups in queues[name].items() if groups]:
+                group = queues[name][min(waiting, key=lambda cluster: (-cluster.priority, cluster.slots))][-1]
+                heapq.heappush(heap, (self._get_rank(group, 1), name, group))
+
+        for name in queues:
+            enqueue(name)
+        changed = False
+        while heap:
+            _, name, group = heapq.heappop(heap)
+            served = self._fill(group) or self._preempt(group) or self._relocate(group)
+            changed |= served
+            if not (served and group.pending):
+                queues[name][group.cluster].pop()
+            enqueue(name)
+        return changed
+
+    def _get_rank(self, group: Group, task: int, holder: bool = False) -> Rank:
+        """Return the rank of the group's `task`-th next task. Task 0 is the last one with a grant.
+
+        A task raises its user's share from one value to another, and its rank lies between them. Within this interval,
+        the rank is the user's recent average share. So recent usage decides only between tasks whose intervals
+        overlap, which are the slots that cannot be divided.
+        """
+        user = group.cluster.user
+        usage = user.usage
+        if holder:
+            usage = max(0.0, usage * (1 - HYSTERESIS_FRACTION) - HYSTERESIS_SLOT_SECONDS)
+        usage /= user.quota.weight
+        low, high = self._ledger.get_share(group, task - 1), self._ledger.get_share(group, task)
+        # The margin separates adjacent intervals. Rounding makes equal shares compare equal for any weights.
+        margin = (high - low) / 1000
+        share = min(max(usage * self._usage_scale, low + margin), high - margin)
+        return -group.cluster.priority, round(share, 14), usage
+
+    def _search(self, user: User, nodes: Iterator[int], attempt: Callable[[int], bool]) -> bool:
+        """Call `attempt` for each node until it succeeds or the user's search budget is spent."""
+        for node in nodes:
+            self._ledger.begin()
+            if attempt(node):
+                return True
+            self._ledger.rollback()
+            self._budgets[user] -= 1
+            if self._budgets[user] <= 0:
+                break
+        return False
+
+    def _fill(self, group: Group) -> bool:
+        """Grant free resources on one node. Taking all of them keeps the number of workers low."""
+        ledger, cluster = self._ledger, group.cluster
+        nodes = group.candidates & ledger.available
+        if not nodes or not count_fitting(group.size, cluster.user.remaining):
+            return False
+        if group in self._full:
+            nodes &= ~self._full[group]
+
+        def attempt(node: int) -> bool:
+            bit = ledger.index.bits[node]
+            if tasks := ledger.count_room(group, node):
+                ledger.grant(group, node, tasks)
+                ledger.vacant ^= ledger.vacant & bit
+            if group.pending and ledger.free[node][0]:
+                self._full[group] = self._full.get(group, 0) | bit
+            return tasks > 0
+
+        return self._search(cluster.user, iterate(nodes & cluster.workers, nodes & ledger.vacant, nodes), attempt)
+
+    def _preempt(self, group: Group) -> bool:
+        """Take resources on one node from tasks that deserve them less."""
+        ledger, cluster = self._ledger, group.cluster
+        victims: dict[int, Group] = {}
+
+        def find_nodes() -> Iterator[int]:
+            candidates = group.candidates
+            # A user who has nothing yet should not also wait for a worker to start.
+            warm = 0 if cluster.user.used[0] else candidates & cluster.workers
+            for scope in (warm, candidates):
+                for victim in self._find_victims(group, scope) if scope else ():
+                    nodes = victim.placed & scope
+                    if victim.cluster.user is cluster.user and not count_fitting(group.size, cluster.user.remaining):
+                        nodes |= scope & ledger.available
+                    near, added, idle = nodes & cluster.workers, victim.cluster.added, victim.cluster.idle
+                    for node in iterate(near & added, nodes & added, near & idle, near, nodes & idle, nodes):
+                        if node not in victims:
+                            victims[node] = victim
+                            yield node
+
+        def attempt(node: int) -> bool:
+            tasks = self._get_step(group, victims[node], node)
+            if tasks > 1 and self._take(group, node, tasks, victims[node]):
+                return True
+            ledger.rollback()
+            return self._take(group, node, 1, victims[node])
+
+        return self._search(cluster.user, find_nodes(), attempt)
+
+    def _find_victims(self, group: Group, nodes: NodeSet) -> Iterator[Group]:
+        """Yield the groups on `nodes` that `group` outranks, starting with the least deserving."""
+        cluster, user = group.cluster, group.cluster.user
+        within_quota = count_fitting(group.size, user.remaining) > 0
+        if within_quota:
+            self._users.sort(key=attrgetter("share"), reverse=True)
+            rank = self._get_rank(group, 1)
+            for priority in self._priorities:
+                for other in self._users:
+                    if priority > cluster.priority or (priority == cluster.priority and other.share <= user.share):
+                        break
+                    for victim in _iterate_grants(other) if other is not user else ():
+                        if (
+                            victim.cluster.priority == priority
+                            and victim.placed & nodes
+                            and rank < self._get_rank(victim, 0, holder=True)
+                        ):
+                            yield victim
+        for victim in _iterate_grants(user):
+            if (victim.placed & nodes or not within_quota) and self._outranks(group, 1, victim, 1):
+                yield victim
+
+    def _get_step(self, group: Group, victim: Group, node: int) -> int:
+        """Return how many tasks to move at once. Steps shrink with the gap, so that no user gives up too much."""
+        ledger = self._ledger
+        taker, holder = group.cluster, victim.cluster
+        tasks = min(group.pending, ledger.grants[node].get(victim, 0) * victim.size[0] // group.size[0])
+        if taker.user is holder.user:
+            if taker is not holder and taker.priority == holder.priority:
+                tasks = min(tasks, (holder.slots - taker.slots) // (group.size[0] * len(taker.user.clusters)))
+            return tasks
+        gap = holder.user.share - (taker.user.share if taker.priority == holder.priority else 0.0)
+        per_task = group.size[0] / ledger.totals[0] * (1 / taker.user.quota.weight + 1 / holder.user.quota.weight)
+        return min(tasks, int(gap / per_task / (len(self._users) - 1)))
+
+    def _outranks(self, group: Group, tasks: int, victim: Group, lost: int) -> bool:
+        """Return whether `tasks` more tasks of `group` all deserve resources more than `victim`'s last `lost`."""
+        taker, holder = group.cluster, victim.cluster
+        if taker.user is not holder.user:
+            return self._get_rank(group, tasks) < self._get_rank(victim, 1 - lost, holder=True)
+        if taker is holder:
+            return taker.groups.index(group) < taker.groups.index(victim)
+        if taker.priority != holder.priority:
+            return taker.priority > holder.priority
+        return taker.slots + (tasks - 1) * group.size[0] < holder.slots - lost * victim.size[0]
+
+    def _take(self, group: Group, node: int, tasks: int, preferred: Group) -> bool:
+        """Release outranked grants until `tasks` tasks fit on `node`. After a failure, the caller must roll back."""
+        ledger, user = self._ledger, group.cluster.user
+        others = sorted(
+            ledger.grants[node],
+            key=lambda other: (other is not preferred, other.cluster.priority, -other.cluster.user.share),
+        )
+        for victim in others:
+            held = ledger.grants[node][victim]
+            lost = min(held, _count_to_release(group, tasks, victim, ledger.free[node]))
+            if ledger.lacks_worker(group.cluster, node):
+                lost = held
+            while lost and not self._outranks(group, tasks, victim, lost):
+                lost = lost // 2 if lost > 8 else lost - 1
+            if lost:
+                ledger.grant(victim, node, -lost)
+        # A user at their quota can move resources between their own groups, even across nodes.
+        for victim in _iterate_grants(user) if count_fitting(group.size, user.remaining) < tasks else ():
+            for source in iterate(victim.placed & victim.cluster.idle, victim.placed):
+                lost = min(ledger.grants[source][victim], _count_to_release(group, tasks, victim, user.remaining))
+                if not lost or not self._outranks(group, tasks, victim, lost):
+                    break
+                ledger.grant(victim, source, -lost)
+        if ledger.count_room(group, node) < tasks:
+            return False
+        ledger.grant(group, node, tasks)
+        return True
+
+    def _relocate(self, group: Group) -> bool:
+        """Make room for `group` by moving tasks that can also run on nodes that it cannot use.
+
+        The moved tasks get free slots, or slots that the user of `group` gives up in exchange. No other user loses.
+        """
+        ledger, user = self._ledger, group.cluster.user
+        if group.width == self._groups[0].width:
+            return False
+        offered = [
+            own
+            for own in _iterate_grants(user)
+            if own.width > group.width and own.cluster.priority <= group.cluster.priority
+        ]
+        outside = ledger.available
+        for own in offered:
+            outside |= own.placed
+        outside &= ~group.eligible
+        if not outside:
+            return False
+        flexible: dict[int, Group] = {}
+
+        def find_nodes() -> Iterator[int]:
+            candidates = group.candidates
+            for other in self._groups:
+                if other.width <= group.width:
+                    break
+                if (nodes := other.placed & candidates) and other.eligible & outside:
+                    for node in iterate(nodes & group.cluster.workers, nodes & other.cluster.idle, nodes):
+                        flexible[node] = other
+                        yield node
+
+        def attempt(node: int) -> bool:
+            other = flexible[node]
+            tasks = min(group.pending, ledger.grants[node][other] * other.size[0] // group.size[0])
+            if tasks > 1 and self._exchange(group, node, tasks, other, outside, offered):
+                return True
+            ledger.rollback()
+            return self._exchange(group, node, 1, other, outside, offered)
+
+        return self._search(user, find_nodes(), attempt)
+
+    def _exchange(
+        self, group: Group, node: int, tasks: int, other: Group, outside: NodeSet, offered: list[Group]
+    ) -> bool:
+        """Move tasks of `other` to `outside`, and grant `tasks` on `node`. After a failure, roll back."""
+        ledger, user = self._ledger, group.cluster.user
+        share, exchanged = user.share, False
+        moving = min(ledger.grants[node][other], _count_to_release(group, tasks, other, ledger.free[node]))
+        if not moving:
+            return False
+        ledger.grant(other, node, -moving)
+        targets = other.candidates & outside
+        free = targets & ledger.available
+        for _, target in zip(range(_MIN_SEARCH_BUDGET), iterate(free & other.cluster.workers, free, targets)):
+            if not other.candidates & ledger.index.bits[target]:
+                continue
+            for own in offered:
+                held = ledger.grants[target].get(own, 0) if own is not other else 0
+                if lost := min(held, _count_to_release(other, moving, own, ledger.free[target])):
+                    ledger.grant(own, target, -lost)
+                    exchanged = True
+            if moved := min(moving, ledger.count_room(other, target)):
+                ledger.grant(other, target, moved)
+                moving -= moved
+            if not moving:
+                break
+        if moving or ledger.count_room(group, node) < tasks or not group.candidates & ledger.index.bits[node]:
+            return False
+        ledger.grant(group, node, tasks)
+        return not exchanged or user.share <= share
+
+
+def _iterate_grants(user: User) -> Iterator[Group]:
+    """Yield a user's groups that have a grant, starting with the one to give up first."""
+    clusters = user.clusters
+    if len(clusters) > 1:
+        clusters = sorted(clusters, key=lambda cluster: (cluster.priority, -cluster.slots))
+    for cluster in clusters:
+        for group in reversed(cluster.groups):
+            if group.placed:
+                yield group
+
+
+def _count_to_release(group: Group, tasks: int, victim: Group, available: list[int]) -> int:
+    """Return how many of the victim's tasks cover the resources that `tasks` tasks of `group` lack in `available`."""
+    count = 0
+    for needed, released, free in zip(group.size, victim.size, available, strict=True):
+        if released and (lacking := tasks * needed - free) > 0:
+            count = max(count, -(-lacking // released))
+    return count

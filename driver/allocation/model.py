@@ -1,0 +1,55 @@
+"""The input and output of the allocator."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from computemesh.models.clusters import ClusterOptions, Demand
+
+
+@dataclass(frozen=True, slots=True)
+class NodeOffer:
+    """A schedulable node."""
+
+    name: str
+    slots: int
+    memory: int
+    """Bytes that the owner shares."""
+    gpus: int
+    score: float
+    users: frozenset[str] | None = None
+    """The owner's allowlist, or None if all users are allowed."""
+    restricted: bool = False
+    """Whether the owner restricts pools or executors. Such a node serves only a `Demand` that lists it."""
+    pools: frozenset[str] = frozenset()
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterClaim:
+    """A cluster's demand and its current allocations. `options`, `demand` and `busy` are untrusted."""
+
+    id: str
+    user: str
+    options: ClusterOptions
+    demand: tuple[Demand, ...]
+    warm_workers: int
+    """Number of workers to keep without demand. The larger of this and ``options.minimum`` applies."""
+    held: Mapping[str, int]
+    """The granted slots of each existing allocation, by node."""
+    busy: Mapping[str, int]
+    """The slots that run a task, by node."""
+    excluded: frozenset[str] = frozenset()
+    """Nodes that the cluster cannot use."""
+
+
+@dataclass(frozen=True, slots=True)
+class Assignment:
+    """The result of one round. All keys are cluster IDs."""
+
+    slots: dict[str, dict[str, int]]
+    """The granted slots by node. The cluster has a worker on each listed node, even with 0 slots."""
+    needed: dict[str, frozenset[str]]
+    """The nodes that serve demand or the minimum number of workers. Workers on other nodes can be retired."""
+    waiting: dict[str, str]
+    """Why a cluster has fewer slots than it could use. Clusters that are not waiting have no entry."""
