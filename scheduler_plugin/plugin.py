@@ -34,7 +34,6 @@ from computemesh.scheduler_plugin.subsystems import (
     PluginContext,
     RecoverySubsystem,
 )
-from computemesh.scheduler_plugin.users import ClientUsers
 from computemesh.scheduler_plugin.workers.registry import WorkerInfo, WorkerRegistry, parse_executors
 
 TICK_INTERVAL = 1.0
@@ -56,6 +55,8 @@ class MeshPlugin(SchedulerPlugin):
         configuration value ``computemesh.placement.monitor-external-workers``.
     random : random.Random, optional
         Used to sample candidate workers in large clusters.
+    user : str, optional
+        The mesh user whom the cluster belongs to. Nodes whose owners allow only other users get no tasks.
 
     Raises
     ------
@@ -73,13 +74,17 @@ class MeshPlugin(SchedulerPlugin):
     idempotent = False
 
     def __init__(
-        self, nodes: Iterable[Node] = (), monitor_workers: bool | None = None, random: Random | None = None
+        self,
+        nodes: Iterable[Node] = (),
+        monitor_workers: bool | None = None,
+        random: Random | None = None,
+        user: str = "",
     ) -> None:
         self._initial_nodes = tuple(nodes)
         self._monitor_workers = monitor_workers
         self._random = random or Random()
         self._scheduler: Scheduler | None = None
-        self.users = ClientUsers()
+        self._user = user
         self.event_reported: Hook[str, str, str, dict[str, Any]] = Hook()
         """Called with the arguments of `report`."""
         self.membership_changed: Hook[WorkerInfo, bool] = Hook()
@@ -87,7 +92,7 @@ class MeshPlugin(SchedulerPlugin):
 
     def __reduce__(self) -> tuple[object, ...]:
         nodes = self._initial_nodes if self._scheduler is None else tuple(self.registry.nodes.values())
-        return type(self), (nodes, self._monitor_workers, self._random)
+        return type(self), (nodes, self._monitor_workers, self._random, self._user)
 
     async def start(self, scheduler: Scheduler) -> None:
         """Attach to the scheduler, replacing any other `MeshPlugin`. Dask may call this twice."""
@@ -119,9 +124,10 @@ class MeshPlugin(SchedulerPlugin):
             ScoreWeights(**config.get_section("scores")),
             SpeedModel(),
             self._on_workers_changed,
+            self._user,
         )
-        self.jobs = JobTracker(scheduler, self.users)
-        context = PluginContext(self.adapter, self.registry, self.users, self.report)
+        self.jobs = JobTracker(scheduler)
+        context = PluginContext(self.adapter, self.registry, self.report)
         self.placement = PlacementSubsystem(context, self._random)
         self.recovery = RecoverySubsystem(context, self.placement, self.jobs)
         self.lifecycle = LifecycleSubsystem(context, self.placement, self.recovery)
@@ -174,10 +180,7 @@ class MeshPlugin(SchedulerPlugin):
 
     def update_nodes(self, nodes: Iterable[Node], removed: Iterable[str] = ()) -> None:
         """Add or update `nodes`, and forget the nodes whose names are in `removed`."""
-        previous_users = self.registry.allowlisted_users
         self.registry.update_nodes(nodes, removed)
-        if self.registry.allowlisted_users - previous_users:
-            self.placement.queue.reclassify_by_user()
 
     def report(self, kind: str, text: str, node: str, data: dict[str, Any]) -> None:
         """Write an event to the ``mesh`` topic of Dask's event log, and pass it to `event_reported`."""
@@ -216,9 +219,7 @@ class MeshPlugin(SchedulerPlugin):
         """Record the job and the requirements of new tasks, before Dask places them."""
         self.lifecycle.reattachment.reconcile()
         self.jobs.add_graph(client, tasks)
-        self.placement.queue.add_tasks(
-            tasks, self.users.get_client_user(client) if self.registry.allowlisted_users else ""
-        )
+        self.placement.queue.add_tasks(tasks)
 
     def transition(  # type: ignore[override]  # Dask never passes the *args that its base class declares.
         self, key: Key, start: TaskStateState, finish: TaskStateState, stimulus_id: str = "", **details: object

@@ -42,7 +42,6 @@ from computemesh.scheduler_plugin.recovery.result_replication import (
     ResultReplicator,
 )
 from computemesh.scheduler_plugin.recovery.speculation import SpeculationConfig, SpeculationPolicy
-from computemesh.scheduler_plugin.users import ClientUsers
 from computemesh.scheduler_plugin.workers.drain import NodeDrainer
 from computemesh.scheduler_plugin.workers.eligibility import EligibilityFilter
 from computemesh.scheduler_plugin.workers.external import HeartbeatReader
@@ -57,7 +56,6 @@ class PluginContext:
 
     adapter: SchedulerAdapter
     registry: WorkerRegistry
-    users: ClientUsers
     report: EventReporter
 
 
@@ -71,7 +69,7 @@ class PlacementSubsystem:
         max_candidates = config.get("placement.max-candidates")
         self.policy = PlacementPolicy(adapter, registry, self.constraints, max_candidates, random)
         self.slots = SlotTracker(adapter, registry, self.policy.reserved)
-        self.queue = ConstrainedQueue(adapter, registry, self.constraints, context.users, context.report)
+        self.queue = ConstrainedQueue(adapter, registry, self.constraints, context.report)
         self.history = PlacementHistory(config.get("placement.history-size"))
         self.observer = TaskObserver(scheduler, registry, registry.speeds, self.policy, self.history)
         self.fill_slots_soon = adapter.defer(self._fill_slots)
@@ -134,9 +132,7 @@ class RecoverySubsystem:
         adapter, registry, report = context.adapter, context.registry, context.report
         scheduler, constraints, policy = adapter.scheduler, placement.constraints, placement.policy
         self._scheduler, self._constraints = scheduler, constraints
-        self.history = AttemptHistory(
-            scheduler, registry, placement.history, context.users.find_task_user, jobs.get_stage_id
-        )
+        self.history = AttemptHistory(scheduler, registry, placement.history, jobs.get_stage_id)
         self.failures = FailureLog(scheduler, placement.history.get_time, report, self.history)
         self.attribution = FailureAttribution(adapter, registry, self.failures, placement.queue, report)
         self.duplicates = DuplicateAttempts(
@@ -222,7 +218,6 @@ class LifecycleSubsystem:
             duplicates,
             speculation,
             recovery.checkpoints,
-            context.users,
             context.report,
             recovery.record_resume,
         )
@@ -274,22 +269,21 @@ class DiagnosticsSubsystem:
         lifecycle: LifecycleSubsystem,
         jobs: JobTracker,
     ) -> None:
-        adapter, registry, users = context.adapter, context.registry, context.users
+        adapter, registry = context.adapter, context.registry
         scheduler, placements = adapter.scheduler, placement.history
         attempts, duplicates, failures = recovery.history, recovery.duplicates, recovery.failures
         self.queries = SchedulerQueries(adapter, registry, placement.constraints, placements, failures)
-        self.records = TaskRecords(adapter, users, self.queries, placements, attempts, failures, duplicates)
+        self.records = TaskRecords(adapter, self.queries, placements, attempts, failures, duplicates)
         self.running = RunningTasks(
-            scheduler, registry, users, lifecycle.migration, recovery.speculation, self.queries.signal_tasks
+            scheduler, registry, lifecycle.migration, recovery.speculation, self.queries.signal_tasks
         )
         self.progress = JobProgressReporter(
             scheduler, jobs, attempts, placements, duplicates, recovery.speculation.get_runtimes
         )
-        self.logs = TaskLogFetcher(scheduler, users, duplicates)
+        self.logs = TaskLogFetcher(scheduler, duplicates)
         self.details = TaskDetails(
             scheduler,
             registry,
-            users,
             placements,
             self.queries,
             self.records,

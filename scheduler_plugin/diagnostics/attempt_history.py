@@ -63,9 +63,6 @@ class AttemptRecord:
     seconds: float
     outcome: AttemptOutcome
     reason: str = ""
-    """Can contain exception text, which only the task's user and administrators may read."""
-    user: str = ""
-    """Empty if unknown."""
 
 
 def get_compute_span(details: Mapping[str, Any]) -> tuple[float, float]:
@@ -94,11 +91,10 @@ class AttemptHistory:
         scheduler: Scheduler,
         registry: WorkerRegistry,
         placements: PlacementHistory,
-        get_user: Callable[[TaskState], str],
         get_stage_id: Callable[[TaskState], str],
     ) -> None:
         self._scheduler, self._registry, self._placements = scheduler, registry, placements
-        self._get_user, self._get_stage_id = get_user, get_stage_id
+        self._get_stage_id = get_stage_id
         # All tables are keyed by Dask's run ID, oldest first.
         self._finished: OrderedDict[int, AttemptRecord] = OrderedDict()
         self._start_times: OrderedDict[int, float] = OrderedDict()
@@ -129,8 +125,8 @@ class AttemptHistory:
             if arrival_time > start_time:
                 # The process started on another node. That time belongs to the earlier attempt.
                 start_time, seconds = arrival_time, max(0.0, seconds - (arrival_time - start_time))
-            stage, user = self._get_stage_id(ts), self._get_user(ts)
-            record = AttemptRecord(key, stage, info.name, start_time, seconds, AttemptOutcome.SUCCEEDED, user=user)
+            stage = self._get_stage_id(ts)
+            record = AttemptRecord(key, stage, info.name, start_time, seconds, AttemptOutcome.SUCCEEDED)
             self.store(self._finished, run_id, record)
 
     def record_start(self, run_id: int) -> None:
@@ -166,8 +162,8 @@ class AttemptHistory:
         if not start_time:
             start_time, runtime = self.get_timing(ts, run_id, info.worker)
             seconds = metrics.time() - start_time if runtime is None else runtime
-        stage, user = self._get_stage_id(ts), self._get_user(ts)
-        record = AttemptRecord(ts.key, stage, info.name, start_time, seconds, outcome, reason[:MAX_REASON_LENGTH], user)
+        stage = self._get_stage_id(ts)
+        record = AttemptRecord(ts.key, stage, info.name, start_time, seconds, outcome, reason[:MAX_REASON_LENGTH])
         self.store(self._finished, run_id, record)
 
     def record_cancellation(self, key: Key) -> None:

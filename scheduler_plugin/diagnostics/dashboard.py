@@ -44,8 +44,8 @@ class DaskDashboardServer:
                     dashboard = await asyncio.to_thread(import_module, "distributed.dashboard.scheduler")
                 except ImportError as error:
                     raise ComputeMeshError(
-                        f"The Dask dashboard requires bokeh on the driver's machine ({error}). "
-                        "Run `pip install bokeh` there and restart `mesh up`."
+                        f"The Dask dashboard requires bokeh in the cluster's environment ({error}). "
+                        "Run `%pip install bokeh` in the notebook."
                     ) from None
                 self._serve(dashboard)
         return {"plots": self._names}

@@ -1,6 +1,6 @@
 """A log of failed attempts, with their cause, time lost and recovery.
 
-All users can read the log, so it contains exception types but no exception messages.
+The log reaches the mesh-wide journal, so it contains exception types but no exception messages.
 
 *Time lost* is the runtime that must be repeated: the attempt's runtime minus the part that a checkpoint preserved. For
 a lost worker, the runtime is estimated from its last heartbeat. A task with a running duplicate loses no time. Tasks

@@ -1,7 +1,7 @@
 """Groups tasks into jobs, and reports their progress to the dashboard.
 
 A *job* is everything that one notebook cell submits, or that one client submits in quick succession. A *stage* is the
-part of a job in one Dask task group. Dask groups tasks by name, so a group can span several users and cells.
+part of a job in one Dask task group. Dask groups tasks by name, so a group can span several clients and cells.
 
 The dashboard polls every second, even during graphs of 100,000 tasks. Progress is therefore computed on request, uses
 Dask's group counters where possible, and yields to the event loop between batches.
@@ -29,7 +29,6 @@ from computemesh.models.jobs import find_source_cell, parse_job_record
 from computemesh.scheduler_plugin.diagnostics.attempt_history import AttemptHistory, AttemptOutcome
 from computemesh.scheduler_plugin.diagnostics.explain import PlacementHistory
 from computemesh.scheduler_plugin.recovery.attempts import DuplicateAttempts
-from computemesh.scheduler_plugin.users import ClientUsers
 
 MAX_JOBS = 500
 JOB_RETENTION = 600.0
@@ -83,10 +82,8 @@ class TrackedJob:
     """The tasks and stages of a job. Timestamps are Unix times, except for the monotonic `next_count`."""
 
     number: int
-    user: str
-    """Empty if unknown."""
     title: str
-    """The cell's first line or the notebook's path. Only the job's user and administrators may read it."""
+    """The cell's first line or the notebook's path."""
     start_time: float
     last_submission: float
     tasks: list[Key] = field(default_factory=list)
@@ -114,8 +111,8 @@ class TrackedJob:
 class JobTracker:
     """Assigns submitted tasks to jobs."""
 
-    def __init__(self, scheduler: Scheduler, users: ClientUsers) -> None:
-        self._scheduler, self._users = scheduler, users
+    def __init__(self, scheduler: Scheduler) -> None:
+        self._scheduler = scheduler
         self._jobs: dict[int, TrackedJob] = {}
         self._by_stage: defaultdict[str, list[TrackedJob]] = defaultdict(list)
         self._latest: dict[tuple[str, str], TrackedJob] = {}
@@ -126,7 +123,6 @@ class JobTracker:
         self._last_erred: Key | None = None
         """The task that last left the ``erred`` state. If it is forgotten next, it counts as failed, not cancelled."""
         self._pruned_at = 0.0
-        users.get_submitter = self._get_submitter
 
     def record_source(self, code: tuple[SourceCode, ...]) -> None:
         """Remember which cell submitted the next graph."""
@@ -137,14 +133,14 @@ class JobTracker:
         (cell, title), now = self._source, time.time()
         job = self._latest.get((client, cell))
         if job is None or (not cell and now - job.last_submission > GROUPING_WINDOW):
-            job = self._latest[client, cell] = self._create_job(self._users.get_client_user(client), title, now)
+            job = self._latest[client, cell] = self._create_job(title, now)
         job.last_submission, job.end_time = now, 0.0
         self._add_tasks(job, tasks)
 
-    def _create_job(self, user: str, title: str, now: float) -> TrackedJob:
+    def _create_job(self, title: str, now: float) -> TrackedJob:
         self._prune()
         self._number += 1
-        job = self._jobs[self._number] = TrackedJob(self._number, user, title, now, now)
+        job = self._jobs[self._number] = TrackedJob(self._number, title, now, now)
         return job
 
     def _add_tasks(self, job: TrackedJob, tasks: Iterable[Key]) -> None:
@@ -221,10 +217,6 @@ class JobTracker:
         job = self.find_job(ts)
         return f"{job.number} {ts.group.name}" if job is not None else ""
 
-    def _get_submitter(self, ts: TaskState) -> str:
-        job = self.find_job(ts)
-        return job.user if job is not None else ""
-
     def get_stage(self, name: str) -> StageState:
         """Look up a stage by its ID. Raise `ComputeMeshError` if it is no longer tracked."""
         number, _, group = name.partition(" ")
@@ -250,9 +242,9 @@ class JobTracker:
         tasks = (self._scheduler.tasks.get(key) for key in keys)
         return next((job for ts in tasks if ts is not None and (job := self.find_job(ts)) is not None), None)
 
-    def get_titles(self, user: str) -> dict[str, str]:
-        """Return the titles of a user's jobs by ID. An empty `user` is an administrator, who sees all jobs."""
-        return {str(job.number): job.title for job in self._jobs.values() if job.title and user in ("", job.user)}
+    def get_titles(self) -> dict[str, str]:
+        """Return the titles of the jobs by ID."""
+        return {str(job.number): job.title for job in self._jobs.values() if job.title}
 
     async def update_counts(self, job: TrackedJob) -> None:
         """Recount the stages that cannot use Dask's counters, unless the cached counts are recent."""
@@ -374,7 +366,6 @@ class JobProgressReporter:
             rows.append(
                 {
                     "id": str(job.number),
-                    "user": job.user,
                     "start_time": job.start_time,
                     "expires": job.expires,
                     "tasks": tasks,

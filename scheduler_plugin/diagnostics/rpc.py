@@ -1,6 +1,6 @@
 """Scheduler RPC handlers that describe nodes and placements, and that signal task processes.
 
-A *constraint class* groups the tasks with the same options and user. `WorkerInfo` defines a worker's `penalty` and
+A *constraint class* groups the tasks with the same options. `WorkerInfo` defines a worker's `penalty` and
 `slowness`.
 """
 
@@ -15,6 +15,7 @@ from dask.typing import Key
 from dask.utils import key_split
 
 from computemesh.models.requirements import NO_REQUIREMENT
+from computemesh.models.task_options import DEFAULT_TASK_OPTIONS
 from computemesh.placement.scoring import NodeScore
 from computemesh.protocol.codec import to_builtins
 from computemesh.protocol.dask_extensions import SIGNAL_TASK_OP
@@ -35,7 +36,6 @@ from computemesh.scheduler_plugin.placement.constraints import (
     BlockedTask,
     ConstraintClass,
     ConstraintIndex,
-    check_allowlist,
 )
 from computemesh.scheduler_plugin.placement.queue import summarize_demand
 from computemesh.scheduler_plugin.recovery.checkpoints import describe_progress
@@ -65,7 +65,6 @@ class SchedulerQueries:
                 "mesh_nodes": self.nodes,
                 "mesh_tasks": self.tasks,
                 "mesh_signal_tasks": self.signal_tasks,
-                "mesh_delegate": _reject_delegation,  # `DelegationHandler` replaces this if there is a driver.
             }
         )
 
@@ -134,14 +133,15 @@ class SchedulerQueries:
         self, constraint: ConstraintClass | None
     ) -> tuple[list[dict[str, Any]], list[dict[str, Any]], bool]:
         """Return the eligible nodes (best first), the excluded nodes, and whether any node could ever run the task."""
-        requirement = constraint.options.requirement if constraint is not None else NO_REQUIREMENT
+        options = constraint.options if constraint is not None else DEFAULT_TASK_OPTIONS
+        requirement = options.requirement
         eligible: list[tuple[float, dict[str, Any]]] = []
         excluded: list[dict[str, Any]] = []
         possible = False
         for info in self._registry.workers.values():
             # A node is `capable` if it could run the task once it is idle and available.
             reasons, capable = get_exclusion_reasons(requirement, info.node, info.unschedulable_reasons, info.free)
-            if violation := check_allowlist(constraint, info.node):
+            if violation := self._registry.check_allowlist(options, info.node):
                 reasons.append(violation)
                 capable = False
             if (
@@ -214,7 +214,7 @@ class SchedulerQueries:
 
     def demand(self) -> list[dict[str, Any]]:
         """Return the number of tasks waiting for a node, by constraint class."""
-        return summarize_demand(self._scheduler, self._constraints)
+        return summarize_demand(self._scheduler, self._constraints, self._registry.user)
 
     def running(self) -> dict[str, Any]:
         """Return the number of running tasks per node, and the number of tasks waiting for a node.
@@ -245,10 +245,6 @@ class SchedulerQueries:
                 self._scheduler.worker_send(info.address, {"op": SIGNAL_TASK_OP, "key": key, "action": action})
                 sent.append(key)
         return sent
-
-
-def _reject_delegation(key: Key, request: str) -> dict[str, Any]:
-    return {"error": "this scheduler does not issue credentials to tasks"}
 
 
 def _describe_placement(placement: PlacementRecord) -> dict[str, Any]:

@@ -15,7 +15,6 @@ from distributed.scheduler import Scheduler
 
 from computemesh.runtime.output import MAX_LOG_CHARACTERS, parse_log_event
 from computemesh.scheduler_plugin.recovery.attempts import DuplicateAttempts
-from computemesh.scheduler_plugin.users import ClientUsers
 
 logger = logging.getLogger("computemesh.scheduler_plugin")
 
@@ -62,8 +61,6 @@ class LogSource:
     key: Key
     node: str
     address: str
-    users: frozenset[str]
-    """The task's users at the time of its first output. Another user can reuse the key later."""
 
 
 def strip_terminal_codes(text: str) -> str:
@@ -101,8 +98,8 @@ def _describe_gap(log: AttemptLog) -> str:
 class TaskLogFetcher:
     """Tracks which attempts have output, and fetches it on request."""
 
-    def __init__(self, scheduler: Scheduler, users: ClientUsers, duplicates: DuplicateAttempts) -> None:
-        self._scheduler, self._users, self._duplicates = scheduler, users, duplicates
+    def __init__(self, scheduler: Scheduler, duplicates: DuplicateAttempts) -> None:
+        self._scheduler, self._duplicates = scheduler, duplicates
         self._sources: OrderedDict[int, LogSource] = OrderedDict()
         """By run ID, oldest first."""
         self._cache: OrderedDict[int, str] = OrderedDict()
@@ -114,11 +111,10 @@ class TaskLogFetcher:
         ts = self._scheduler.tasks.get(key)
         if ts is None or run_id in self._sources:
             return
-        # Accept only active attempts. A forged event could otherwise claim another user's finished attempt.
         addresses = {active_id: address for address, active_id in self._duplicates.get_run_ids(ts).items()}
         ws = self._scheduler.workers.get(addresses.get(run_id, ""))
         if ws is not None:
-            self._sources[run_id] = LogSource(key, str(ws.name), ws.address, self._users.find_direct_users(ts))
+            self._sources[run_id] = LogSource(key, str(ws.name), ws.address)
             if len(self._sources) > MAX_SOURCES:
                 self._sources.popitem(last=False)
 
@@ -130,13 +126,9 @@ class TaskLogFetcher:
             self._prefetches.add(future)
             future.add_done_callback(self._prefetches.discard)
 
-    async def fetch(self, key: Key, user: str) -> str:
-        """Return the recent output of a task that `user` may read. An empty `user` is an administrator."""
-        sources = [
-            (run_id, source)
-            for run_id, source in self._sources.items()
-            if source.key == key and (not user or user in source.users)
-        ]  # fmt: skip
+    async def fetch(self, key: Key) -> str:
+        """Return the recent output of a task."""
+        sources = [(run_id, source) for run_id, source in self._sources.items() if source.key == key]
         return format_logs(
             await asyncio.gather(*(self._fetch_attempt(run_id, source) for run_id, source in sources[-MAX_ATTEMPTS:]))
         )

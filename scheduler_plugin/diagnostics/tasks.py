@@ -1,7 +1,5 @@
 """Task reports for ``mesh task`` and the dashboard, and actions on running tasks.
 
-An empty `user` stands for an administrator. Only administrators and a task's own users may control the task or read its
-output and exception messages.
 A *stage* is the part of a job in one Dask task group.
 """
 
@@ -15,8 +13,7 @@ from typing import Any
 
 from dask.typing import Key
 from dask.utils import key_split
-from distributed.comm import Comm
-from distributed.scheduler import Scheduler, TaskGroup, TaskState, WorkerState
+from distributed.scheduler import Scheduler, TaskState, WorkerState
 
 from computemesh.exceptions import ComputeMeshError
 from computemesh.runtime.output import MAX_LOG_CHARACTERS, output_topic
@@ -26,7 +23,6 @@ from computemesh.scheduler_plugin.diagnostics.attempt_history import (
     AttemptHistory,
     AttemptOutcome,
     AttemptRecord,
-    parse_error_type,
 )
 from computemesh.scheduler_plugin.diagnostics.explain import PlacementHistory
 from computemesh.scheduler_plugin.diagnostics.failures import FailedAttempt, FailureLog
@@ -38,9 +34,7 @@ from computemesh.scheduler_plugin.placement.speed_model import MIN_OBSERVED_RUNT
 from computemesh.scheduler_plugin.recovery.attempts import DuplicateAttempts, uses_process_executor
 from computemesh.scheduler_plugin.recovery.checkpoints import get_progress
 from computemesh.scheduler_plugin.recovery.speculation import SpeculationPolicy
-from computemesh.scheduler_plugin.users import ClientUsers
 from computemesh.scheduler_plugin.workers.registry import WorkerRegistry
-from computemesh.security.certificates import Role, get_comm_peer
 
 KEY_BATCH_SIZE = 5_000
 """Keys to compare before yielding to the event loop."""
@@ -69,16 +63,15 @@ class TaskRecords:
     def __init__(
         self,
         adapter: SchedulerAdapter,
-        users: ClientUsers,
         queries: SchedulerQueries,
         placements: PlacementHistory,
         attempts: AttemptHistory,
         failures: FailureLog,
         duplicates: DuplicateAttempts,
     ) -> None:
-        self._scheduler, self._users, self._queries, self._placements = adapter.scheduler, users, queries, placements
+        self._scheduler, self._queries, self._placements = adapter.scheduler, queries, placements
         self._attempts, self._failures, self._duplicates = attempts, failures, duplicates
-        adapter.add_handlers({"mesh_task": self.handle_request})
+        adapter.add_handlers({"mesh_task": self.describe})
 
     async def resolve_key(self, text: str) -> Key:
         """Resolve a full key or a unique prefix. Raise `ComputeMeshError` if it is unknown or ambiguous."""
@@ -102,36 +95,20 @@ class TaskRecords:
             )
         return next(iter(matches.values()))
 
-    def handle_request(self, comm: Comm, key: Key) -> dict[str, Any]:
-        """Handle ``mesh_task``. On a cluster without certificates, every client counts as an administrator."""
-        peer = get_comm_peer(comm)
-        return self.describe(key, "" if peer is None or peer.role is Role.ADMIN else peer.name)
-
-    def owns(self, user: str, key: Key) -> bool:
-        """Return whether a task runs or ran for `user`."""
-        ts = self._scheduler.tasks.get(key)
-        return (ts is not None and user in self._users.find_all_users(ts)) or any(
-            record.user == user for _, record in self._attempts.for_task(key)
-        )
-
-    def describe(self, key: Key, user: str = "") -> dict[str, Any]:
+    def describe(self, key: Key) -> dict[str, Any]:
         """Return the state, time lost and attempts of a task. Attempts are sorted oldest first."""
         key = self._queries.parse_key(key)
-        is_owner = not user or self.owns(user, key)
         explanation = self._queries.explain(key)
         ts = self._scheduler.tasks.get(key)
         failures = {failure.run: failure for failure in self._failures.for_task(key)}  # by run ID, like `finished`
         finished = dict(self._attempts.for_task(key))
-        rows = [
-            self._build_failure_row(failure, finished.get(failure.run) if is_owner else None)
-            for failure in failures.values()
-        ]
+        rows = [self._build_failure_row(failure, finished.get(failure.run)) for failure in failures.values()]
         for run_id, record in finished.items():
             if run_id not in failures:
-                redact = not is_owner and record.outcome is AttemptOutcome.ERRED
-                reason = parse_error_type(record.reason) if redact else record.reason
                 rows.append(
-                    self._build_row(run_id, record.node, record.start_time, record.seconds, record.outcome, reason)
+                    self._build_row(
+                        run_id, record.node, record.start_time, record.seconds, record.outcome, record.reason
+                    )
                 )
         rows += self._build_active_rows(ts) if ts is not None else []
         succeeded = any(row["outcome"] == AttemptOutcome.SUCCEEDED for row in rows)
@@ -217,7 +194,6 @@ class TaskDetails:
         self,
         scheduler: Scheduler,
         registry: WorkerRegistry,
-        users: ClientUsers,
         placements: PlacementHistory,
         queries: SchedulerQueries,
         records: TaskRecords,
@@ -226,7 +202,7 @@ class TaskDetails:
         describe_running: Callable[[Key], dict[str, Any] | None],  # see `RunningTasks.describe`
         logs: TaskLogFetcher,
     ) -> None:
-        self._scheduler, self._registry, self._users = scheduler, registry, users
+        self._scheduler, self._registry = scheduler, registry
         self._placements, self._queries, self._records = placements, queries, records
         self._jobs, self._attempts, self._describe_running = jobs, attempts, describe_running
         self._logs = logs
@@ -278,12 +254,11 @@ class TaskDetails:
             if ts is not None and self._jobs.get_stage_id(ts) == stage:
                 yield key, STATE_LABELS.get(ts.state, "waiting"), node, None
 
-    async def describe_task(self, key: Key, user: str) -> dict[str, Any]:
-        """Return the attempts, placement, output and traceback of a task, as far as `user` may read them."""
-        log = self._get_cell_output(key, user) + await self._logs.fetch(key, user)
+    async def describe_task(self, key: Key) -> dict[str, Any]:
+        """Return the attempts, placement, output and traceback of a task."""
+        log = self._get_cell_output(key) + await self._logs.fetch(key)
         explanation, ts = self._queries.explain(key), self._scheduler.tasks.get(key)
-        report = self._records.describe(key, user)
-        is_owner = not user or self._records.owns(user, key)
+        report = self._records.describe(key)
         return {
             **report,
             "name": key_split(key),
@@ -291,10 +266,9 @@ class TaskDetails:
             "eligible": explanation["eligible"][:MAX_PAGE_ROWS],
             "excluded": explanation["excluded"][:MAX_PAGE_ROWS],
             "chosen": explanation["chosen"],
-            "is_owner": is_owner or bool(log),
             "running": self._describe_running(key),
             "log": log,
-            "traceback": self._get_traceback(key, ts) if is_owner else "",
+            "traceback": self._get_traceback(key, ts),
         }
 
     def _get_traceback(self, key: Key, ts: TaskState | None) -> str:
@@ -306,12 +280,10 @@ class TaskDetails:
                 return str(erred.traceback_text or erred.exception_text)
         return ""
 
-    def _get_cell_output(self, key: Key, user: str) -> str:
-        """Return the recent output that a cell's task sent to the notebooks of `user`."""
+    def _get_cell_output(self, key: Key) -> str:
+        """Return the recent output that a cell's task sent to notebooks."""
         name, chunks = str(key), list[str]()
         for client in list(self._scheduler.clients):
-            if user and self._users.get_client_user(client) != user:
-                continue
             for _, message in self._scheduler.get_events(output_topic(client)):
                 if isinstance(message, dict) and message.get("key") == name and message.get("kind") == "text":
                     chunks.append(str(message.get("text", "")))
@@ -328,12 +300,11 @@ class RunningTasks:
         self,
         scheduler: Scheduler,
         registry: WorkerRegistry,
-        users: ClientUsers,
         migration: MigrationCoordinator,
         speculation: SpeculationPolicy,
         signal: Callable[[Iterable[Key], str], list[Key]],
     ) -> None:
-        self._scheduler, self._registry, self._users = scheduler, registry, users
+        self._scheduler, self._registry = scheduler, registry
         self._migration, self._signal = migration, signal
         self._throttled = speculation.throttled
         """Run IDs of throttled and paused tasks, by key."""
@@ -365,39 +336,33 @@ class RunningTasks:
             "key": str(ts.key),
             "name": ts.prefix.name,
             "node": str(ws.name),
-            "user": ", ".join(sorted(self._users.find_direct_users(ts))),
             "seconds": round(seconds, 1),
             "isolated": self._has_own_process(ts),
             "migratable": ts.key in self._migration.migratable and ts.key not in self._migration.in_progress,
             "progress": self._get_progress(ws, ts),
         }
 
-    def count_for_user(self, user: str) -> dict[str, int]:
-        """Count the running tasks of a user, including intermediate tasks without a future."""
-        groups: dict[TaskGroup, list[TaskState]] = {}
-        for info in self._registry.workers.values():
-            for ts in info.worker.executing:
-                if ts in info.worker.processing:
-                    groups.setdefault(ts.group, []).append(ts)
-        # To save time, check one task per group. This miscounts if several users run tasks with the same group name.
-        return {"running": sum(len(tasks) for tasks in groups.values() if self._users.find_task_user(tasks[0]) == user)}
+    def count(self) -> dict[str, int]:
+        """Count the running tasks."""
+        workers = self._scheduler.workers.values()
+        return {"running": sum(ts in ws.processing for ws in workers for ts in ws.executing)}
 
-    def stop(self, key: Key, user: str, signal: str) -> dict[str, Any]:
+    def stop(self, key: Key, signal: str) -> dict[str, Any]:
         """Send ``"interrupt"`` or ``"kill"`` to a task. Return its key and node.
 
         Raises
         ------
         ComputeMeshError
-            If the task belongs to another user, is not running, or runs in a thread.
+            If the task is not running, or runs in a thread.
         """
-        location = self._require_controllable(key, user)
+        location = self._require_controllable(key)
         if not self._signal([key], signal):
             raise ComputeMeshError(f"{key} has just finished or is migrating. Run `mesh task` to see its state.")
         return location
 
-    def set_throttled(self, key: Key, user: str, throttled: bool) -> dict[str, Any]:
+    def set_throttled(self, key: Key, throttled: bool) -> dict[str, Any]:
         """Mark or unmark a task as throttled, so that it is not treated as a straggler. See `stop` for errors."""
-        location, tasks = self._require_controllable(key, user), self._scheduler.tasks
+        location, tasks = self._require_controllable(key), self._scheduler.tasks
         for other, run_id in list(self._throttled.items()):  # also drops the entries of finished attempts
             if other == key or other not in tasks or tasks[other].run_id != run_id:
                 del self._throttled[other]
@@ -405,10 +370,8 @@ class RunningTasks:
             self._throttled[key] = tasks[key].run_id
         return location
 
-    def _require_controllable(self, key: Key, user: str) -> dict[str, Any]:
+    def _require_controllable(self, key: Key) -> dict[str, Any]:
         ts = self._scheduler.tasks.get(key)
-        if ts is not None and user and user not in self._users.find_all_users(ts):
-            raise ComputeMeshError(f"{key} does not belong to {user}. Ask its user or an administrator.")
         if ts is None or ts.processing_on is None:
             raise ComputeMeshError(f"{key} is not running. Run `mesh task` to see its state.")
         node = str(ts.processing_on.name)

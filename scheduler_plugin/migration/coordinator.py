@@ -28,6 +28,7 @@ from computemesh.protocol.scheduler import MigrationRequest, MigrationStatusRela
 from computemesh.scheduler_plugin.compat.adapter import SchedulerAdapter, WorkerRemoval
 from computemesh.scheduler_plugin.compat.task_state import get_worker
 from computemesh.scheduler_plugin.diagnostics.attempt_history import AttemptOutcome
+from computemesh.scheduler_plugin.diagnostics.notices import notify_clients
 from computemesh.scheduler_plugin.hooks import Hook
 from computemesh.scheduler_plugin.migration.rebalancer import Rebalancer
 from computemesh.scheduler_plugin.migration.snapshots import SnapshotCoordinator
@@ -45,7 +46,6 @@ from computemesh.scheduler_plugin.placement.queue import EventReporter
 from computemesh.scheduler_plugin.recovery.attempts import DuplicateAttempts, uses_process_executor
 from computemesh.scheduler_plugin.recovery.checkpoints import CheckpointTracker
 from computemesh.scheduler_plugin.recovery.speculation import SpeculationPolicy
-from computemesh.scheduler_plugin.users import ClientUsers, notify_clients
 from computemesh.scheduler_plugin.workers.registry import WorkerInfo, WorkerRegistry
 
 MAX_MIGRATIONS_PER_NODE = 2
@@ -80,7 +80,7 @@ class MigratableTask:
     avoid_until: dict[str, float] = field(default_factory=dict)
     """Targets that failed, each with the monotonic time until which it is avoided."""
     blocker: str = ""
-    """The reason that the task cannot migrate, as last reported to its users."""
+    """The reason that the task cannot migrate, as last reported to its clients."""
 
 
 class TargetSelector:
@@ -236,14 +236,13 @@ class MigrationCoordinator:
         duplicates: DuplicateAttempts,
         speculation: SpeculationPolicy,
         checkpoints: CheckpointTracker,
-        users: ClientUsers,
         report: EventReporter,
         # Takes the key, worker, save time, seconds from save to failure and a snapshot flag. Returns seconds lost.
         record_resume: Callable[[Key, str, float, float, bool], float],
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._scheduler, self._registry = adapter.scheduler, registry
-        self._duplicates, self._users, self._report = duplicates, users, report
+        self._duplicates, self._report = duplicates, report
         self._can_duplicate, self._checkpoints = speculation.can_duplicate, checkpoints
         self._clock = clock
         self.task_moved: Hook[Key] = Hook()
@@ -452,7 +451,7 @@ class MigrationCoordinator:
         self._report("migration-failed", text, migration.source, {**data, "error": migration.error})
 
     def _report_blocker(self, migration: ActiveMigration, reason: str) -> None:
-        """Notify the task's users once per distinct reason."""
+        """Notify the task's clients once per distinct reason."""
         if migration.process.blocker != reason:
             migration.process.blocker = reason
             notify_clients(self._scheduler, migration.ts, f"{migration.ts.key} cannot migrate: {reason}")
@@ -534,10 +533,8 @@ class MigrationCoordinator:
         )
         return migration
 
-    async def migrate(self, key: Key, node: str = "", user: str = "") -> dict[str, Any]:
+    async def migrate(self, key: Key, node: str = "") -> dict[str, Any]:
         """Migrate a running task to `node`, by default to the best node, and wait for the outcome.
-
-        `user` is the requesting user, or empty for an administrator.
 
         Raises
         ------
@@ -545,8 +542,6 @@ class MigrationCoordinator:
             If the migration is impossible or fails. The task then continues on its node.
         """
         ts, process = self._scheduler.tasks.get(key), self.migratable.get(key)
-        if ts is not None and user and user not in self._users.find_all_users(ts):
-            raise ComputeMeshError(f"{key} does not belong to {user}. Ask an administrator to migrate it.")
         if ts is None or ts.state != "processing":
             raise ComputeMeshError(f"{key} is not running. Run `mesh task` to see its state.")
         if process is None:

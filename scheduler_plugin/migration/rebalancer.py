@@ -1,7 +1,7 @@
 """Proposes migrations that free capacity for a waiting task or use a faster idle node.
 
 Only migratable tasks are considered. Rebalancing never kills a task.
-A *constraint class* groups the tasks with the same options and user. A node's *slowness* is a task's runtime there,
+A *constraint class* groups the tasks with the same options. A node's *slowness* is a task's runtime there,
 relative to a node of mean speed.
 """
 

@@ -17,7 +17,6 @@ from dataclasses import dataclass, field
 from typing import Protocol
 
 from dask.typing import Key
-from distributed.comm import Comm
 from distributed.scheduler import TaskState
 
 from computemesh.models.node import RELIABILITY_HALF_LIFE, HarvestState, Health, Reliability
@@ -32,10 +31,10 @@ from computemesh.protocol.scheduler import (
 )
 from computemesh.scheduler_plugin.compat import task_state
 from computemesh.scheduler_plugin.compat.adapter import SchedulerAdapter
+from computemesh.scheduler_plugin.diagnostics.notices import notify_clients
 from computemesh.scheduler_plugin.placement.constraints import ConstraintClass, ConstraintIndex
 from computemesh.scheduler_plugin.placement.queue import EventReporter
-from computemesh.scheduler_plugin.recovery.checkpoints import CheckpointRecord, authenticate_worker, select_retained
-from computemesh.scheduler_plugin.users import notify_clients
+from computemesh.scheduler_plugin.recovery.checkpoints import CheckpointRecord, select_retained
 from computemesh.scheduler_plugin.workers.registry import WorkerInfo, WorkerRegistry
 
 INITIAL_DELAY = 60.0
@@ -349,14 +348,14 @@ class SnapshotCoordinator:
                 task.retained[node] = keep
                 self._send(PruneSnapshotsRequest(node=node, name=task.name, keep=keep))
 
-    async def restore(self, comm: Comm, worker: str, key: Key) -> dict[str, object]:
+    async def restore(self, worker: str, key: Key) -> dict[str, object]:
         """Restore a task on the worker that is about to start it.
 
         Return the name and runtime of the restored process, or an empty dict if the task must start from the beginning.
         """
         key = tuple(key) if isinstance(key, list) else key
         task, info = self.by_key.get(key), self._registry.workers.get(worker)
-        if task is None or info is None or authenticate_worker(self._scheduler, comm, worker) is None:
+        if task is None or info is None:
             return {}
         reason = (
             "" if info.node is not None and info.node.accepts_migrations else f"{info.name} does not accept migrations"

@@ -2,8 +2,8 @@
 
 Tasks with the same options share one `ConstraintClass`, which caches their eligible workers and those with free
 capacity. Both sets are updated incrementally, without a scan of all tasks.
-A task is *constrained* if it has requirements, replicas, its own process or an allowlisted user. A node's *allowlist*
-names the users, pools and executors that its owner accepts.
+A task is *constrained* if it has requirements, replicas or its own process. A node's *allowlist* names the
+users, pools and executors that its owner accepts.
 """
 
 from __future__ import annotations
@@ -15,9 +15,8 @@ from dataclasses import dataclass, field
 from dask.typing import Key
 from distributed.scheduler import WorkerState
 
-from computemesh.models.node import Node
 from computemesh.models.task_options import TaskOptions
-from computemesh.placement.filters import allowlist_violation, unmet_requirements
+from computemesh.placement.filters import unmet_requirements
 from computemesh.protocol.dask_extensions import MIGRATABLE_EXECUTOR
 from computemesh.scheduler_plugin.placement.resources import Reservation, try_reserve
 from computemesh.scheduler_plugin.workers.registry import WorkerInfo, WorkerRegistry
@@ -28,13 +27,11 @@ MAX_CLASSES_PER_PASS = 64
 
 @dataclass(slots=True, eq=False)
 class ConstraintClass:
-    """State shared by all tasks with the same options and user."""
+    """State shared by all tasks with the same options."""
 
     options: TaskOptions
     needs_slot: bool
     """Whether the tasks wait for a free slot, like Dask's root tasks."""
-    user: str = ""
-    """The submitter, if any node's allowlist names this user."""
     version: int = -1
     """The registry version for which `eligible`, `free` and `satisfiable` were computed."""
     eligible: set[WorkerState] = field(default_factory=set)
@@ -70,7 +67,7 @@ class ConstraintIndex:
 
     def __init__(self, registry: WorkerRegistry) -> None:
         self._registry = registry
-        self._classes: dict[tuple[TaskOptions, bool, str], ConstraintClass] = {}
+        self._classes: dict[tuple[TaskOptions, bool], ConstraintClass] = {}
         self._arrivals = 0
         self._reserved_on: dict[Key, list[WorkerInfo]] = {}
         self.by_key: dict[Key, ConstraintClass | BlockedTask] = {}
@@ -80,16 +77,16 @@ class ConstraintIndex:
 
     # Tasks
 
-    def add(self, key: Key, options: TaskOptions, needs_slot: bool, user: str = "") -> ConstraintClass:
+    def add(self, key: Key, options: TaskOptions, needs_slot: bool) -> ConstraintClass:
         """Assign a task to its class. If the class is unchanged, the task keeps its queue position."""
-        class_key = options, needs_slot, user
+        class_key = options, needs_slot
         current = self.by_key.get(key)
-        if isinstance(current, ConstraintClass) and (current.options, current.needs_slot, current.user) == class_key:
+        if isinstance(current, ConstraintClass) and (current.options, current.needs_slot) == class_key:
             return current
         self.remove(key)
         constraint = self._classes.get(class_key)
         if constraint is None:
-            constraint = self._classes[class_key] = ConstraintClass(options, needs_slot, user)
+            constraint = self._classes[class_key] = ConstraintClass(options, needs_slot)
         constraint.task_count += 1
         self.by_key[key] = constraint
         return constraint
@@ -113,7 +110,7 @@ class ConstraintIndex:
             return entry
         self.remove(key)
         previous = entry.constraint
-        return None if previous is None else self.add(key, previous.options, previous.needs_slot, previous.user)
+        return None if previous is None else self.add(key, previous.options, previous.needs_slot)
 
     def remove(self, key: Key) -> None:
         """Remove a task, and its class if that becomes empty."""
@@ -122,7 +119,7 @@ class ConstraintIndex:
         if isinstance(constraint, ConstraintClass):
             constraint.task_count -= 1
             if not constraint.task_count:
-                self._classes.pop((constraint.options, constraint.needs_slot, constraint.user), None)
+                self._classes.pop((constraint.options, constraint.needs_slot), None)
 
     def get_classes(self) -> Iterable[ConstraintClass]:
         """Return all classes that have tasks."""
@@ -156,7 +153,7 @@ class ConstraintIndex:
         eligible = [
             info
             for info in workers
-            if _is_eligible(info, constraint) and (not needs_process or "process" in info.executors)
+            if self._is_eligible(info, constraint.options) and (not needs_process or "process" in info.executors)
         ]
         if constraint.options.needs_migratable_process:
             # Migration support is only a preference.
@@ -166,10 +163,18 @@ class ConstraintIndex:
             info.worker for info in eligible if try_reserve(constraint.options.requirement, info.free) is not None
         }
         constraint.satisfiable = bool(eligible) or any(
-            not unmet_requirements(constraint.options.requirement, node) and not check_allowlist(constraint, node)
+            not unmet_requirements(constraint.options.requirement, node)
+            and not self._registry.check_allowlist(constraint.options, node)
             for node in self._registry.nodes.values()
         )
         constraint.version = self._registry.version
+
+    def _is_eligible(self, info: WorkerInfo, options: TaskOptions) -> bool:
+        if self._registry.check_allowlist(options, info.node):
+            return False
+        if not options.requirement:
+            return True
+        return info.node is not None and not unmet_requirements(options.requirement, info.node)
 
     # Reservations
 
@@ -263,22 +268,3 @@ class ConstraintIndex:
                 return constraint.waiting[0]
             heapq.heappop(constraint.waiting)
         return None
-
-
-def check_allowlist(constraint: ConstraintClass | None, node: Node | None) -> str:
-    """Return why the node's allowlist rejects a class (None for unconstrained tasks), or an empty string."""
-    if node is None or not node.task_allowlist:
-        return ""
-    if constraint is None:
-        return allowlist_violation(node.task_allowlist, "", "", "")
-    return allowlist_violation(
-        node.task_allowlist, constraint.options.requirement.pool, constraint.options.executor, constraint.user
-    )
-
-
-def _is_eligible(info: WorkerInfo, constraint: ConstraintClass) -> bool:
-    if check_allowlist(constraint, info.node):
-        return False
-    if not constraint.options.requirement:
-        return True
-    return info.node is not None and not unmet_requirements(constraint.options.requirement, info.node)

@@ -1,8 +1,8 @@
-"""Admission and queuing of constrained tasks: those with requirements, replicas, a process or an allowlisted user.
+"""Admission and queuing of constrained tasks: those with requirements, replicas or their own process.
 
 Task options are parsed when a graph is submitted. Tasks with invalid options fail immediately. The others wait in the
 ``no-worker`` state until resources are free, and are reported if no known node meets their requirements.
-A *constraint class* groups the tasks with the same options and user. `placement.constraints` defines allowlists.
+A *constraint class* groups the tasks with the same options. `placement.constraints` defines allowlists.
 """
 
 from __future__ import annotations
@@ -19,13 +19,12 @@ from distributed.scheduler import Recs, Scheduler, TaskState, WorkerState
 from computemesh import config
 from computemesh.exceptions import InvalidRequirementError
 from computemesh.models.task_annotations import TaskOptionsReader
-from computemesh.models.task_options import DEFAULT_TASK_OPTIONS, TaskOptions
+from computemesh.models.task_options import TaskOptions
 from computemesh.scheduler_plugin.compat import task_state
 from computemesh.scheduler_plugin.compat.adapter import SchedulerAdapter
 from computemesh.scheduler_plugin.compat.task_state import get_priority
 from computemesh.scheduler_plugin.diagnostics.explain import explain_unschedulable
 from computemesh.scheduler_plugin.placement.constraints import BlockedTask, ConstraintClass, ConstraintIndex
-from computemesh.scheduler_plugin.users import ClientUsers
 from computemesh.scheduler_plugin.workers.registry import WorkerRegistry
 
 logger = logging.getLogger("computemesh.scheduler_plugin")
@@ -46,11 +45,10 @@ class ConstrainedQueue:
         adapter: SchedulerAdapter,
         registry: WorkerRegistry,
         constraints: ConstraintIndex,
-        users: ClientUsers,
         report: EventReporter,
     ) -> None:
         self._scheduler, self._registry, self._constraints = adapter.scheduler, registry, constraints
-        self._users, self._report = users, report
+        self._report = report
         self._reader = TaskOptionsReader()
         self._defaults = config.get_task_options("placement.task-defaults").to_spec()
         self._original = adapter.original
@@ -60,10 +58,9 @@ class ConstrainedQueue:
 
     # Admission
 
-    def add_tasks(self, keys: Iterable[Key], user: str = "") -> None:
-        """Parse the options of the unplaced tasks among `keys`. `user` is the submitter, or empty if unknown."""
+    def add_tasks(self, keys: Iterable[Key]) -> None:
+        """Parse the options of the unplaced tasks among `keys`."""
         tasks = self._scheduler.tasks
-        user = user if user in self._registry.allowlisted_users else ""  # other users do not affect placement
         read_options = self._reader.read
         for key in keys:
             ts = tasks[key]
@@ -77,29 +74,10 @@ class ConstrainedQueue:
                 self._constraints.reject(key, error)
                 self._fail_invalid_soon()
                 continue
-            if options or user:
-                self._admit(ts, options, user)
+            if options:
+                self._admit(ts, options)
 
-    def reclassify_by_user(self) -> None:
-        """Reclassify unplaced tasks after a user was added to a node's allowlist."""
-        users_by_group: dict[str, frozenset[str]] = {}
-        recommendations: Recs = {}
-        for key, ts in self._scheduler.tasks.items():
-            constraint = self._constraints.by_key.get(key)
-            if ts.run_spec is None or ts.state not in _UNPLACED | {"queued"} or isinstance(constraint, BlockedTask):
-                continue
-            users = users_by_group.get(ts.group.name)
-            if users is None:
-                users = users_by_group[ts.group.name] = self._users.find_all_users(ts)
-            if len(users) != 1 or not users <= self._registry.allowlisted_users:
-                continue
-            self._admit(ts, constraint.options if constraint is not None else DEFAULT_TASK_OPTIONS, next(iter(users)))
-            if ts.state == "queued":
-                # Move the task from Dask's queue to the queue of its class.
-                recommendations[key] = "released"
-        self._scheduler.transitions(recommendations, f"mesh-reclassify-{time.time()}")
-
-    def _admit(self, ts: TaskState, options: TaskOptions, user: str) -> None:
+    def _admit(self, ts: TaskState, options: TaskOptions) -> None:
         if options.retries:
             task_state.set_default_retries(ts, options.retries)
         if options.timeout or options.needs_migratable_process:
@@ -108,8 +86,8 @@ class ConstrainedQueue:
             executor_options = {"timeout": options.timeout} if options.timeout else {}
             executor_options |= {"migrate": True} if options.needs_migratable_process else {}
             task_state.annotate(ts, {"mesh": {**annotations.get("mesh", {}), **executor_options}})
-        if options.requirement or options.executor == "process" or user or options.copies > 1:
-            constraint = self._constraints.add(ts.key, options, needs_slot=not ts.dependencies, user=user)
+        if options.requirement or options.executor == "process" or options.copies > 1:
+            constraint = self._constraints.add(ts.key, options, needs_slot=not ts.dependencies)
             self._report_if_unschedulable(constraint)
             if ts.state == "no-worker":
                 # If a later graph changed the task's options, the task lost its queue entry.
@@ -211,7 +189,7 @@ class ConstrainedQueue:
         return {ts.key: "processing" for ts in runnable}
 
 
-def summarize_demand(scheduler: Scheduler, constraints: ConstraintIndex) -> list[dict[str, Any]]:
+def summarize_demand(scheduler: Scheduler, constraints: ConstraintIndex, user: str) -> list[dict[str, Any]]:
     """Count the waiting tasks of the largest constraint classes. The driver uses this to wake sleeping nodes.
 
     Unconstrained tasks count if they wait on the scheduler, or on a worker that has more tasks than threads.
@@ -224,10 +202,10 @@ def summarize_demand(scheduler: Scheduler, constraints: ConstraintIndex) -> list
             "tasks": tasks,
             "requirement": constraint.options.requirement.to_spec(),
             "executor": constraint.options.executor,
-            "user": constraint.user,
+            "user": user,
         }
         for constraint, tasks in constrained.most_common(MAX_DEMAND_CLASSES)
     ]
     if unconstrained := queued + queued_on_workers:
-        demand.append({"tasks": unconstrained, "requirement": {}, "executor": "", "user": ""})
+        demand.append({"tasks": unconstrained, "requirement": {}, "executor": "", "user": user})
     return demand

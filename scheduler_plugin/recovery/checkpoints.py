@@ -16,8 +16,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from dask.typing import Key
-from distributed.comm import Comm
-from distributed.scheduler import Scheduler, TaskState, WorkerState
+from distributed.scheduler import TaskState, WorkerState
 
 from computemesh.protocol.dask_extensions import CHECKPOINT_OP, HAS_CHECKPOINT_ANNOTATION
 from computemesh.runtime.checkpoints import EXTENSION, FINAL_SEQUENCE_NUMBER, format_progress
@@ -25,7 +24,6 @@ from computemesh.scheduler_plugin.compat import task_state
 from computemesh.scheduler_plugin.compat.adapter import SchedulerAdapter
 from computemesh.scheduler_plugin.hooks import Hook
 from computemesh.scheduler_plugin.workers.registry import WorkerRegistry
-from computemesh.security.certificates import get_comm_peer
 
 MAX_TRACKED_TASKS = 10_000
 """Above this number of tracked tasks, the checkpoints of the oldest task are discarded."""
@@ -91,13 +89,6 @@ def select_retained(records: Sequence[CheckpointRecord], runner: str, in_transfe
     return tuple(record.name for record in records if record.name in retained or record.name == in_transfer)
 
 
-def authenticate_worker(scheduler: Scheduler, comm: Comm, worker: str) -> WorkerState | None:
-    """Return the worker at address `worker`, or None if the certificate of `comm` belongs to another peer."""
-    ws = scheduler.workers.get(worker)
-    peer = get_comm_peer(comm)
-    return ws if ws is not None and (peer is None or str(ws.name) == peer.name) else None
-
-
 class CheckpointTracker:
     """Tracks the locations of checkpoints, and directs their replication and deletion.
 
@@ -129,14 +120,14 @@ class CheckpointTracker:
 
     # RPC handlers
 
-    async def handle_lookup(self, comm: Comm, worker: str, key: Key) -> dict[str, Any]:
+    async def handle_lookup(self, worker: str, key: Key) -> dict[str, Any]:
         """Return the task's token and its checkpoints with their holders.
 
         The response is empty unless the calling worker runs the task.
         """
         key = tuple(key) if isinstance(key, list) else key
         ts = self._scheduler.tasks.get(key)
-        ws = authenticate_worker(self._scheduler, comm, worker)
+        ws = self._scheduler.workers.get(worker)
         if ts is None or ws is None or (ts.processing_on is not ws and worker not in self._get_duplicates(key)):
             return {}
         tracked = self.by_key.get(key)
@@ -155,14 +146,14 @@ class CheckpointTracker:
         return {"token": tracked.token, "checkpoints": [[name, holders or [""]] for name, holders in locations]}
 
     async def handle_status(
-        self, comm: Comm, worker: str, status: str, key: Key, token: str, name: str, shared: bool = False
+        self, worker: str, status: str, key: Key, token: str, name: str, shared: bool = False
     ) -> dict[str, Any] | None:
         """Record that a worker has stored a checkpoint, failed to copy it, or resumed from it.
 
         Return the names that the worker must retain, or None for no change. The list is empty if the task has ended.
         """
         tracked = self.by_key.get(tuple(key) if isinstance(key, list) else key)
-        if authenticate_worker(self._scheduler, comm, worker) is None:
+        if self._scheduler.workers.get(worker) is None:
             return None
         if tracked is None or tracked.token != token:
             return {"retain": [], "sequence": FINAL_SEQUENCE_NUMBER}

@@ -16,10 +16,10 @@ from dask.typing import Key
 from distributed.scheduler import Scheduler, TaskState, WorkerState
 
 from computemesh import config
-from computemesh.models.task_options import parse_replica_count
+from computemesh.models.task_options import DEFAULT_TASK_OPTIONS, parse_replica_count
 from computemesh.protocol.dask_extensions import SHARED_INPUT_ANNOTATION
 from computemesh.scheduler_plugin.compat.adapter import ReplicaSelector, SchedulerAdapter
-from computemesh.scheduler_plugin.placement.constraints import ConstraintClass, ConstraintIndex, check_allowlist
+from computemesh.scheduler_plugin.placement.constraints import ConstraintClass, ConstraintIndex
 from computemesh.scheduler_plugin.placement.policy import PlacementPolicy
 from computemesh.scheduler_plugin.recovery.attempts import DuplicateAttempts
 from computemesh.scheduler_plugin.workers.registry import WorkerInfo, WorkerRegistry
@@ -161,10 +161,10 @@ class ResultReplicator:
         machines = {(node_info.hostname, ws.host) for ws, node_info in holders if node_info.hostname}
         sites = {node_info.site for _, node_info in holders} - {""}
         constraint = self._constraints.by_key.get(ts.key)
-        constraint = constraint if isinstance(constraint, ConstraintClass) else None
+        options = constraint.options if isinstance(constraint, ConstraintClass) else DEFAULT_TASK_OPTIONS
 
         def is_eligible(info: WorkerInfo | None) -> bool:
-            if info is None or info.unschedulable_reasons or check_allowlist(constraint, info.node):
+            if info is None or info.unschedulable_reasons or self._registry.check_allowlist(options, info.node):
                 return False
             return info.node is None or (info.node.info.hostname, info.worker.host) not in machines
 

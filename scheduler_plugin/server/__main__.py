@@ -1,101 +1,121 @@
-"""Run a Dask scheduler with mutual TLS, RPC authorization and the ComputeMesh plugin.
+"""Run the Dask scheduler of one cluster, with mutual TLS and the ComputeMesh plugin.
 
-The driver starts this process. It survives a driver crash, and exits if no new driver connects in time.
+The driver starts this process. It survives a driver crash, and exits if no new driver connects in time. The exit code
+is 0 after a requested shutdown, which includes `Client.shutdown`.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
+import importlib
 import logging
+import os
 import signal
 import socket
 import sys
+import tempfile
 from pathlib import Path
 
 import dask
 from distributed import Scheduler
+from distributed.comm.tcp import TLSListener
 
 from computemesh import config
 from computemesh.exceptions import ComputeMeshError
+from computemesh.protocol.scheduler import ConfigureScheduler
 from computemesh.scheduler_plugin.diagnostics.dashboard import DaskDashboardServer
 from computemesh.scheduler_plugin.plugin import MeshPlugin
 from computemesh.scheduler_plugin.server.driver_connection import LOG_FORMAT, DriverLink
 from computemesh.scheduler_plugin.server.garbage_collection import collect_when_idle
-from computemesh.scheduler_plugin.users import DelegationHandler
+from computemesh.scheduler_plugin.server.routed_connections import accept_routed_connections
 from computemesh.scheduler_plugin.workers.reconnect import ReconnectHandler
-from computemesh.security.allowlist import Allowlist
-from computemesh.security.certificates import Role
-from computemesh.security.credentials import load_identity
-from computemesh.security.dask_authorization import RpcAuthorizer
-from computemesh.security.dask_tls import MeshSecurity
-from computemesh.security.peer_verification import PeerVerifier
+from computemesh.security.dask_tls import ClusterSecurity, save_cluster_credentials
 from computemesh.utils.time import install_steady_clock
 
 logger = logging.getLogger("computemesh.scheduler_plugin")
 
 
-class SchedulerWithoutHttp(Scheduler):
-    """A scheduler without the unencrypted HTTP port, which Dask opens even if the dashboard is disabled."""
+class ClusterScheduler(Scheduler):
+    """A scheduler that peers reach through the driver's router. Its own listener is on the loopback interface."""
+
+    def __init__(self, security: ClusterSecurity) -> None:
+        self._advertised_address = security.scheduler_address
+        with dask.config.set({"distributed.scheduler.http.routes": []}):  # They would only slow down the start.
+            super().__init__(protocol="tls", host="127.0.0.1", port=0, security=security, dashboard=False, preload=[])
+
+    @property
+    def address(self) -> str:
+        """The address of the router, because libraries pass this address to workers."""
+        return self._advertised_address
 
     def start_http_server(self, *_: object, **__: object) -> None:
-        """Do nothing."""
+        """Do not open the unencrypted HTTP port, which Dask opens even if the dashboard is disabled."""
+
+    def accept(self, connection: socket.socket, peer: tuple[object, ...]) -> None:
+        """Serve a connection as if the scheduler's TLS listener had accepted it."""
+        listener = self.listener
+        if isinstance(listener, TLSListener) and listener.tcp_server is not None:
+            listener.tcp_server._handle_connection(connection, peer)
+        else:
+            connection.close()
+
+
+class ClusterSettings:
+    """Applies the driver's `ConfigureScheduler` messages. The credentials are stored in `directory`."""
+
+    def __init__(self, directory: Path, link: DriverLink, first: ConfigureScheduler) -> None:
+        self._directory, self._current = directory, first
+        save_cluster_credentials(directory, first.credentials)
+        self.security = ClusterSecurity(directory, lambda kind, peer, text: link.report(kind, text, peer, {}))
+        self.security.verifier.revoke(first.revoked_nodes)
+
+    def update(self, message: ConfigureScheduler) -> None:
+        """Apply renewed credentials, revocations and added packages."""
+        previous, self._current = self._current, message
+        self.security.verifier.revoke(message.revoked_nodes)
+        if message.credentials != previous.credentials:
+            save_cluster_credentials(self._directory, message.credentials)
+        if message.environment != previous.environment:
+            importlib.invalidate_caches()
 
 
 async def serve(
     link_socket: socket.socket,  # the driver connects here
-    listen: str,
-    identity_directory: Path,
-    plots_socket: socket.socket | None = None,  # serves Dask's plots to the driver
-    dashboard: int | None = None,  # loopback port of the Dask dashboard
+    connections_socket: socket.socket,  # the router connects here
+    plots_socket: socket.socket | None,  # serves Dask's plots to the driver
+    directory: Path,
 ) -> None:
-    """Run the scheduler until it receives SIGTERM or SIGINT, or loses its driver permanently.
+    """Run the scheduler until it is closed, receives SIGTERM or SIGINT, or loses its driver permanently.
 
     Raises
     ------
     ComputeMeshError
         If the credentials are invalid or the installed Dask version is unsupported.
     OSError
-        If the address cannot be bound or no driver connects.
+        If no driver connects.
     """
     install_steady_clock()
-    plugin = MeshPlugin(monitor_workers=False)
-    authorizer = RpcAuthorizer("scheduler", lambda kind, node, text: link.report(kind, text, node, {}))
-    verifier = PeerVerifier(Allowlist(), authorizer.report, unpickle_from=(Role.USER, Role.ADMIN))
-    security = MeshSecurity(load_identity(identity_directory), verifier)
-    link = DriverLink(plugin, verifier.update)
-    await link.open(link_socket)
-    protocol, _, location = listen.partition("://")
-    host, _, port = location.rpartition(":")
-    scheduler_class = SchedulerWithoutHttp if dashboard is None else Scheduler
-    scheduler = scheduler_class(
-        protocol=protocol,
-        host=host.strip("[]") or None,
-        port=int(port),
-        security=security,
-        dashboard=dashboard is not None,
-        dashboard_address=f"127.0.0.1:{dashboard or 0}",
-        preload=[],
-    )
-    delegation = DelegationHandler(scheduler, plugin.users, link.delegate)
-    authorizer.on_client = delegation.on_client
-    authorizer.install(scheduler)
+    link = DriverLink(link_socket)
+    configuration = await link.open()
+    settings = ClusterSettings(directory, link, configuration)
+    link.configured.connect(settings.update)
+    plugin = MeshPlugin(monitor_workers=False, user=configuration.user)
+    scheduler = ClusterScheduler(settings.security)
     if plots_socket is not None:
         link.list_plots = DaskDashboardServer(scheduler, plots_socket).list_plots
     async with scheduler:
         await scheduler.register_scheduler_plugin(plugin, idempotent=True)
-        plugin.adapter.add_handlers({"mesh_delegate": delegation.delegate})
         ReconnectHandler(plugin.adapter, plugin.lifecycle.reattachment.can_reattach_any)  # registers itself
-        gc_task = asyncio.create_task(collect_when_idle())
-        link.on_scheduler_started(scheduler.address)
-        signal_task = asyncio.create_task(_wait_for_signal())
-        link_task = asyncio.create_task(link.run())
-        try:
-            await asyncio.wait({link_task, signal_task}, return_when=asyncio.FIRST_COMPLETED)
-        finally:
-            signal_task.cancel()
-            link_task.cancel()
-            gc_task.cancel()
+        link.attach(plugin)
+        stop_accepting = accept_routed_connections(connections_socket, scheduler.accept)
+        jobs = (link.run(), scheduler.finished(), _wait_for_signal(), collect_when_idle())
+        done, pending = await asyncio.wait(map(asyncio.create_task, jobs), return_when=asyncio.FIRST_COMPLETED)
+        stop_accepting()
+        for task in pending:
+            task.cancel()
+        for task in done:
+            task.result()
         logger.info("Stopping the scheduler: shutdown was requested or no driver reconnected")
 
 
@@ -107,29 +127,32 @@ async def _wait_for_signal() -> None:
     await received.wait()
 
 
+def _inherit(descriptor: str) -> socket.socket:
+    listener = socket.socket(fileno=int(descriptor))
+    listener.set_inheritable(False)
+    return listener
+
+
 def main(argv: list[str] | None = None) -> int:
     """Run the scheduler and return the exit code."""
     parser = argparse.ArgumentParser(prog="computemesh.scheduler_plugin.server", description=__doc__)
-    parser.add_argument("--link-fd", type=int, required=True, help="listening socket that the driver connects to")
-    parser.add_argument("--listen", required=True, help="address to listen on, such as tls://0.0.0.0:8791")
-    parser.add_argument("--identity", type=Path, required=True, help="directory with the scheduler's credentials")
-    parser.add_argument("--plots-fd", type=int, help="listening socket for Dask's plots")
-    parser.add_argument("--local-directory", type=Path, help="directory for Dask's temporary files")
-    parser.add_argument("--dashboard", type=int, help="loopback port for the Dask dashboard (default: disabled)")
+    parser.add_argument("--link-fd", required=True, help="listening socket that the driver connects to")
+    parser.add_argument("--connections-fd", required=True, help="listening socket that receives routed connections")
+    parser.add_argument("--plots-fd", help="listening socket for Dask's plots")
     args = parser.parse_args(argv)
     logging.basicConfig(stream=sys.stderr, level=logging.INFO, format=LOG_FORMAT)
-    config.apply_log_level()
-    if args.local_directory is not None:
-        dask.config.set(temporary_directory=str(args.local_directory))
     try:
-        link = socket.socket(fileno=args.link_fd)
-        plots = None if args.plots_fd is None else socket.socket(fileno=args.plots_fd)
-        asyncio.run(serve(link, args.listen, args.identity, plots, args.dashboard))
+        config.apply_log_level()
+        plots = None if args.plots_fd is None else _inherit(args.plots_fd)
+        with tempfile.TemporaryDirectory(prefix="credentials-") as directory:
+            asyncio.run(serve(_inherit(args.link_fd), _inherit(args.connections_fd), plots, Path(directory)))
     except (ComputeMeshError, OSError) as error:
-        logger.error("Cannot start the scheduler at %s: %s", args.listen, error)  # noqa: TRY400 - no traceback
+        logger.error("Cannot start the scheduler: %s", error)  # noqa: TRY400 - no traceback
         return 1
     return 0
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    exit_code = main()
+    logging.shutdown()
+    os._exit(exit_code)  # A normal exit would wait for the threads that the user's code has started.

@@ -1,7 +1,7 @@
 """The scheduler's connection to the driver, over a Unix socket.
 
-The driver sends node updates, certificate updates and requests. The scheduler sends responses, events and worker
-updates. If the connection closes, the scheduler waits ``driver.scheduler-orphan-timeout`` for a new driver.
+The driver sends credentials, node updates and requests. The scheduler sends responses, events, worker updates and its
+demand. If the connection closes, the scheduler waits ``driver.scheduler-orphan-timeout`` for a new driver.
 """
 
 from __future__ import annotations
@@ -20,8 +20,7 @@ from computemesh.exceptions import ComputeMeshError
 from computemesh.protocol.base import Message
 from computemesh.protocol.channel import AsyncChannel
 from computemesh.protocol.scheduler import (
-    DelegateRequest,
-    DelegateResponse,
+    ConfigureScheduler,
     DriverToScheduler,
     MigrationStatusRelay,
     NodesDelta,
@@ -34,15 +33,14 @@ from computemesh.protocol.scheduler import (
     WorkerUpdate,
     apply_nodes_delta,
 )
+from computemesh.scheduler_plugin.hooks import Hook
 from computemesh.scheduler_plugin.plugin import MeshPlugin
 from computemesh.scheduler_plugin.workers.registry import WorkerInfo
-from computemesh.security.allowlist import AllowlistUpdate
 
 logger = logging.getLogger("computemesh.scheduler_plugin")
 
 MAX_QUEUED_MESSAGES = 1_000
 """Size of the send queue at which further events and log records are dropped and counted."""
-DELEGATION_TIMEOUT = 10.0
 LOG_FORMAT = "%(levelname)s %(name)s: %(message)s"
 SPEED_REPORT_INTERVAL = 10.0
 """Seconds between reports of learned node speeds."""
@@ -72,28 +70,42 @@ class _DriverLogHandler(logging.Handler):
 
 
 class DriverLink:
-    """Connects the plugin to the driver. `update_allowlist` receives changes to the set of valid certificates."""
+    """Connects the plugin to the driver, which connects to `listener`. Call `open`, `attach` and `run` in order."""
 
-    def __init__(self, plugin: MeshPlugin, update_allowlist: Callable[[AllowlistUpdate], None]) -> None:
-        self._plugin, self._update_allowlist = plugin, update_allowlist
+    def __init__(self, listener: socket.socket) -> None:
+        self._listener = listener
+        self._plugin: MeshPlugin
         self._channel: AsyncChannel
-        self._connected = asyncio.Event()
+        self.configured: Hook[ConfigureScheduler] = Hook()
+        """Called with each configuration after the first."""
         self._outgoing: deque[Message] = deque()
         self._has_outgoing = asyncio.Event()
         self._dropped = 0
         self._reported_speeds: dict[str, float] = {}
-        self._listener: socket.socket
-        self._address, self._started_at = "", 0.0
+        self._started_at = 0.0
+        self._serving: asyncio.Task[None]
+        self._first_configuration: asyncio.Future[ConfigureScheduler] = asyncio.get_running_loop().create_future()
+        self._attached = asyncio.Event()
+        self._backlog: list[Message] = []
+        """Messages that arrived while the scheduler was starting."""
         self.list_plots: Callable[[], Awaitable[dict[str, list[str]]]] = _reject_plots_request
         """Starts the Dask dashboard server and returns the plot names."""
 
-    async def open(self, listener: socket.socket) -> None:
-        """Accept the driver's connection and subscribe to the plugin's events."""
-        self._listener = listener
-        listener.setblocking(False)
+    async def open(self) -> ConfigureScheduler:
+        """Accept the driver's connection and return its first message.
+
+        Raises
+        ------
+        ComputeMeshError
+            If the driver disconnects before it sends the configuration.
+        """
+        self._listener.setblocking(False)
         await self._accept()
-        self._plugin.event_reported.connect(self.report)
-        self._plugin.membership_changed.connect(self._send_worker_update)
+        self._serving = asyncio.create_task(self._serve())
+        await asyncio.wait({self._serving, self._first_configuration}, return_when=asyncio.FIRST_COMPLETED)
+        if not self._first_configuration.done():
+            raise ComputeMeshError("the driver disconnected before it sent the cluster's configuration")
+        return self._first_configuration.result()
 
     async def _accept(self) -> None:
         timeout = config.get_seconds("driver.scheduler-orphan-timeout")
@@ -104,50 +116,38 @@ class DriverLink:
             raise TimeoutError(f"no driver connected within {timeout:g} s") from None
         self._channel = AsyncChannel(*await asyncio.open_unix_connection(sock=connection), DriverToScheduler, "driver")
 
-    def on_scheduler_started(self, address: str) -> None:
-        """Send the scheduler's address, and enable the features that need a driver."""
-        self._plugin.recovery.attribution.has_driver = True
-        self._plugin.lifecycle.migration.send_to_driver = self._send
-        self._address, self._started_at = address, time.time()
-        self._send(SchedulerStarted(address=address, started_at=self._started_at))
+    def attach(self, plugin: MeshPlugin) -> None:
+        """Report that the scheduler has started, and enable the features that need a driver."""
+        self._plugin, self._started_at = plugin, time.time()
+        self._send(SchedulerStarted(started_at=self._started_at))
+        plugin.event_reported.connect(self.report)
+        plugin.membership_changed.connect(self._send_worker_update)
+        plugin.recovery.attribution.has_driver = True
+        plugin.lifecycle.migration.send_to_driver = self._send
+        self._attached.set()
+        for message in self._backlog:
+            self._handle_message(message)
+        self._backlog.clear()
 
     def report(self, kind: str, text: str, node: str, data: dict[str, Any]) -> None:
         """Report an event for the journal."""
         self._send(SchedulerEvent(kind=kind, text=text, node=node, data=data))
 
-    async def delegate(self, user: str, node: str, key: str, request: str) -> dict[str, Any]:
-        """Request a certificate of `user` for a task.
-
-        Raises
-        ------
-        ComputeMeshError
-            If the driver rejects the request or does not respond in time.
-        """
-        message = DelegateRequest(user=user, node=node, key=key, request=request)
-        try:
-            async with asyncio.timeout(DELEGATION_TIMEOUT):
-                await self._connected.wait()
-                response = await self._channel.request(message, DelegateResponse)
-        except TimeoutError:
-            raise ComputeMeshError(f"The driver did not respond within {DELEGATION_TIMEOUT:g} s. Try again.") from None
-        if response.error:
-            raise ComputeMeshError(response.error)
-        return {"certificate": response.certificate, "serial": response.serial}
-
     async def run(self) -> None:
         """Serve the driver and its successors. Return if no new driver connects in time."""
         while True:
-            await self._serve()
+            await self._serving
             self._plugin.lifecycle.migration.driver_offline = True
             if not await self._wait_for_driver():
                 return
             self._outgoing.appendleft(
                 # "Orphaned" means that the scheduler has outlived the driver that started it.
-                SchedulerStarted(address=self._address, started_at=self._started_at, orphaned=True)
+                SchedulerStarted(started_at=self._started_at, orphaned=True)
             )
             for info in list(self._plugin.registry.workers.values()):
                 self._send_worker_update(info, removed=False)
             self._plugin.lifecycle.migration.on_driver_reconnected()
+            self._serving = asyncio.create_task(self._serve())
 
     async def _wait_for_driver(self) -> bool:
         """Return whether a new driver connects before the timeout."""
@@ -162,11 +162,9 @@ class DriverLink:
     async def _serve(self) -> None:
         write_task = asyncio.create_task(self._write_loop())
         speed_task = asyncio.create_task(self._report_speeds())
-        self._connected.set()
         try:
             await self._channel.serve(self._handle_message)
         finally:
-            self._connected.clear()
             write_task.cancel()
             speed_task.cancel()
 
@@ -174,21 +172,26 @@ class DriverLink:
 
     def _handle_message(self, message: Message) -> object:
         match message:
+            case SchedulerRequest():
+                return self._handle_request(message)
+            case ConfigureScheduler() if not self._first_configuration.done():
+                self._first_configuration.set_result(message)
+            case _ if not self._attached.is_set():
+                self._backlog.append(message)
             case NodesSnapshot():
                 self._plugin.set_nodes(message.nodes)
             case NodesDelta():
                 self._plugin.update_nodes(apply_nodes_delta(self._plugin.registry.nodes, message), message.removed)
             case WorkerDied():
                 self._plugin.recovery.attribution.record_exit_reason(message.node, message.address, message.reason)
-            case AllowlistUpdate():
-                self._update_allowlist(message)
+            case ConfigureScheduler():
+                self.configured(message)
             case MigrationStatusRelay():
                 self._plugin.lifecycle.migration.handle_status(message)
-            case SchedulerRequest():
-                return self._handle_request(message)
         return None
 
     async def _handle_request(self, request: SchedulerRequest) -> dict[str, Any]:
+        await self._attached.wait()
         try:
             return await self._dispatch(request)
         finally:
@@ -203,19 +206,17 @@ class DriverLink:
             case "why":
                 return diagnostics.queries.explain(await resolve_key(request.argument))
             case "task":
-                return diagnostics.records.describe(await resolve_key(request.argument), request.user)
+                return diagnostics.records.describe(await resolve_key(request.argument))
             case "migrate":
-                return await lifecycle.migration.migrate(
-                    await resolve_key(request.argument), request.node, request.user
-                )
+                return await lifecycle.migration.migrate(await resolve_key(request.argument), request.node)
             case "stop" | "kill" as method:
                 key = await resolve_key(request.argument)
-                return diagnostics.running.stop(key, request.user, "interrupt" if method == "stop" else method)
+                return diagnostics.running.stop(key, "interrupt" if method == "stop" else method)
             case "throttle" | "unthrottle" as method:
                 key = await resolve_key(request.argument)
-                return diagnostics.running.set_throttled(key, request.user, method == "throttle")
+                return diagnostics.running.set_throttled(key, method == "throttle")
             case "task-details":
-                return await diagnostics.details.describe_task(await resolve_key(request.argument), request.user)
+                return await diagnostics.details.describe_task(await resolve_key(request.argument))
             case "stage":
                 return diagnostics.details.describe_stage(request.argument)
             case "placements":
@@ -229,11 +230,11 @@ class DriverLink:
             case "stages":
                 return await diagnostics.progress.report()
             case "titles":
-                return self._plugin.jobs.get_titles(request.user)
+                return self._plugin.jobs.get_titles()
             case "running-tasks":
                 return diagnostics.running.describe_all(request.node)
             case "running-for":
-                return diagnostics.running.count_for_user(request.user)
+                return diagnostics.running.count()
             case "plots":
                 return await self.list_plots()
             case "demand":
@@ -284,6 +285,7 @@ class DriverLink:
         return round(speeds.correction(node), 4) if node in speeds.corrections else 0.0
 
     async def _report_speeds(self) -> None:
+        await self._attached.wait()
         while True:
             await asyncio.sleep(SPEED_REPORT_INTERVAL)
             for info in list(self._plugin.registry.workers.values()):

@@ -13,7 +13,6 @@ import time
 from collections.abc import Callable, Iterable
 
 from dask.typing import Key
-from distributed.comm import Comm
 from distributed.scheduler import TaskState, WorkerState
 
 from computemesh.protocol.dask_extensions import RUNNING_TASKS_KEY
@@ -21,7 +20,6 @@ from computemesh.scheduler_plugin.compat.adapter import SchedulerAdapter, Worker
 from computemesh.scheduler_plugin.diagnostics.failures import FailureLog
 from computemesh.scheduler_plugin.recovery.attempts import DuplicateAttempts, uses_process_executor
 from computemesh.scheduler_plugin.workers.registry import WorkerInfo
-from computemesh.security.certificates import get_comm_peer
 
 logger = logging.getLogger("computemesh.scheduler_plugin")
 
@@ -59,11 +57,8 @@ class TaskReattachment:
         if previous_tasks := {ts.key: ts for ts in ws.processing} | duplicates:
             self._tasks_by_node[str(ws.name)] = previous_tasks
 
-    async def handle_query(self, comm: Comm, node: str, keys: Iterable[Key]) -> bool:
+    async def handle_query(self, node: str, keys: Iterable[Key]) -> bool:
         """Return whether a disconnected worker should keep its tasks running."""
-        peer = get_comm_peer(comm)
-        if peer is not None and peer.name != node:
-            return False
         # If the scheduler has not noticed the disconnect, the tasks are still assigned to that worker.
         return node in self._scheduler.aliases or self.can_reattach_any(node, keys)
 
@@ -143,8 +138,8 @@ class ReconnectHandler:
     """Lets a node's new worker replace its previous one.
 
     After a network change, a worker registers from a new address before the old connection times out. Dask would reject
-    it for about 30 seconds because its name is taken. Replacing the old worker is safe only with RPC authorization,
-    which restricts each node to its own name.
+    it for about 30 seconds because its name is taken. Replacing the old worker is right only on a mesh, where a
+    node has one worker per cluster.
 
     A worker with running tasks is rejected if `can_reattach_any` returns False. It then restarts without them.
     """

@@ -15,7 +15,8 @@ from dask.typing import Key
 from distributed.scheduler import WorkerState
 
 from computemesh.models.node import Node
-from computemesh.placement.filters import EligibilityLimits, unschedulable_reasons
+from computemesh.models.task_options import DEFAULT_TASK_OPTIONS, TaskOptions
+from computemesh.placement.filters import EligibilityLimits, allowlist_violation, unschedulable_reasons
 from computemesh.placement.scoring import MaxCapacity, NodeScore, ScoreWeights, max_capacity, penalty, score
 from computemesh.scheduler_plugin.placement.resources import FreeResources, Reservation, compute_free_resources
 from computemesh.scheduler_plugin.placement.speed_model import SpeedModel
@@ -70,6 +71,8 @@ class WorkerRegistry:
     weights: ScoreWeights
     speeds: SpeedModel
     on_change: Callable[[list[WorkerInfo]], None]
+    user: str = ""
+    """The user whom the cluster belongs to. Empty on a cluster without a driver."""
     nodes: dict[str, Node] = field(default_factory=dict)
     workers: dict[str, WorkerInfo] = field(default_factory=dict)
     """By worker address."""
@@ -85,9 +88,7 @@ class WorkerRegistry:
     mean_speed: float = 1.0
     """In the unit of the benchmark, weighted by threads."""
     restricted: set[WorkerState] = field(default_factory=set)
-    """Workers whose node has a task allowlist, with which the owner limits users, pools or executors."""
-    allowlisted_users: frozenset[str] = frozenset()
-    """Users named in the allowlist of any node."""
+    """Workers that must not get unconstrained tasks, because of their owner's task allowlist."""
     forced_reasons: dict[str, str] = field(default_factory=dict)
     """Reasons given to `set_unschedulable`, by node name."""
     _max_capacity: MaxCapacity = field(default_factory=MaxCapacity)
@@ -103,9 +104,6 @@ class WorkerRegistry:
         removed_names = frozenset(removed)
         self.nodes = {name: node for name, node in self.nodes.items() if name not in removed_names} | changed
         self.has_nodes = bool(self.nodes)
-        self.allowlisted_users = frozenset(
-            name for node in self.nodes.values() for name in node.task_allowlist.users or ()
-        )
         self.speeds.benchmarks, self.speeds.default_speed = _collect_benchmarks(self.nodes.values())
         self.speeds.seed({node.name: node.speed for node in changed.values()})
         self.speeds.prune(self.nodes)
@@ -151,6 +149,12 @@ class WorkerRegistry:
         """Return the worker of node `name`, if it has one."""
         return next((info for info in self.workers.values() if info.name == name), None)
 
+    def check_allowlist(self, options: TaskOptions, node: Node | None) -> str:
+        """Return why the node's allowlist rejects a task with these options, or an empty string."""
+        if node is None or not node.task_allowlist:
+            return ""
+        return allowlist_violation(node.task_allowlist, options.requirement.pool, options.executor, self.user)
+
     def _refresh(self, info: WorkerInfo) -> None:
         info.node = node = self.nodes.get(info.name)
         forced = self.forced_reasons.get(info.name)
@@ -158,7 +162,7 @@ class WorkerRegistry:
             *((forced,) if forced else ()),
             *(unschedulable_reasons(node, self.limits) if node is not None else ()),
         )
-        if node is not None and node.task_allowlist:
+        if self.check_allowlist(DEFAULT_TASK_OPTIONS, node):
             self.restricted.add(info.worker)
         else:
             self.restricted.discard(info.worker)

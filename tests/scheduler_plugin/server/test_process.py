@@ -4,57 +4,66 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import datetime
 import os
+import socket
 import sys
+import time
 
 import pytest
 from distributed import Client, Worker
-from tornado.netutil import bind_unix_socket
+from distributed.comm import CommClosedError, connect
+from tornado.netutil import add_accept_handler, bind_unix_socket
 
 from computemesh.protocol.channel import AsyncChannel, PeerError
 from computemesh.protocol.scheduler import (
+    ConfigureScheduler,
     NodesDelta,
     NodesSnapshot,
     NodeState,
+    SchedulerEvent,
     SchedulerLog,
     SchedulerRequest,
     SchedulerStarted,
     SchedulerToDriver,
     WorkerUpdate,
 )
-from computemesh.security.allowlist import AllowlistUpdate
-from computemesh.security.certificates import (
-    Role,
-    certificate_digest,
-    certificate_pem,
-    create_ca,
-    create_csr,
-    generate_key,
-    key_pem,
-    sign,
-)
-from computemesh.security.credentials import Identity, save_identity
-from computemesh.security.dask_tls import MeshSecurity
-from computemesh.security.peer_verification import PeerVerifier
+from computemesh.security.certificates import Role
+from computemesh.security.cluster_authority import ClusterAuthority
+from computemesh.security.dask_tls import ClusterSecurity, save_cluster_credentials
 from computemesh.testing.waiting import DEFAULT_TIMEOUT
 from tests.scheduler_plugin.real_mesh import node
 
-NOW = datetime.datetime.now(datetime.UTC)
 
+class FakeRouter:
+    """Passes each accepted connection to the scheduler, and issues the cluster's credentials."""
 
-def create_identities(directory):
-    """Create a CA and return scheduler, node and user identities by role."""
-    authority = create_ca(NOW)
-    identities = {}
-    for role, name in ((Role.SCHEDULER, "scheduler"), (Role.NODE, "desk"), (Role.USER, "ann")):
-        key = generate_key()
-        certificate = sign(
-            authority, create_csr(key, name), role, name, ["127.0.0.1"], NOW, datetime.timedelta(hours=1)
-        )
-        identities[role] = Identity(directory / role, role, name, "127.0.0.1:1")
-        save_identity(identities[role], certificate_pem(authority[1]), certificate_pem(certificate), key_pem(key))
-    return identities
+    def __init__(self, directory):
+        self.directory, self.authority = directory, ClusterAuthority.create("c-test")
+        self.listener = socket.create_server(("127.0.0.1", 0))
+        self.listener.setblocking(False)
+        self.address = f"tls://127.0.0.1:{self.listener.getsockname()[1]}"
+        self.stop = add_accept_handler(self.listener, self.route)
+
+    def route(self, connection, _):
+        with connection, socket.socket(socket.AF_UNIX) as carrier, contextlib.suppress(ConnectionError):
+            carrier.connect(str(self.directory / "connections"))
+            socket.send_fds(carrier, [b"x"], [connection.fileno()])
+
+    def configuration(self, **fields):
+        credentials = self.authority.issue(Role.SCHEDULER, "scheduler", self.address)
+        return ConfigureScheduler(user="ann", credentials=credentials, **fields)
+
+    def security(self, role, name):
+        (self.directory / name).mkdir(exist_ok=True)
+        save_cluster_credentials(self.directory / name, self.authority.issue(role, name, self.address))
+        return ClusterSecurity(self.directory / name)
+
+    def worker(self, name="desk"):
+        security = self.security(Role.NODE, name)
+        return Worker(self.address, name=name, nthreads=1, security=security, protocol="tls", host="127.0.0.1")
+
+    def client(self):
+        return Client(self.address, security=self.security(Role.USER, "ann"), asynchronous=True)
 
 
 class FakeDriver:
@@ -63,22 +72,17 @@ class FakeDriver:
     def __init__(self):
         self.messages = []
         self.received = asyncio.Event()
-        self.connected = asyncio.Event()
         self.writer = None
         self.read_task = None
 
     async def connect(self, path):
-        self.read_task = asyncio.create_task(self.serve(*await asyncio.open_unix_connection(path)))
+        reader, self.writer = await asyncio.open_unix_connection(path)
+        self.channel = AsyncChannel(reader, self.writer, SchedulerToDriver, "scheduler")
+        self.read_task = asyncio.create_task(self.channel.serve(self.record))
 
     def crash(self):
         """Abort the connection."""
         self.writer.transport.abort()
-
-    async def serve(self, reader, writer):
-        self.writer = writer
-        self.connected.set()
-        self.channel = AsyncChannel(reader, writer, SchedulerToDriver, "scheduler")
-        await self.channel.serve(self.record)
 
     def record(self, message):
         self.messages.append(message)
@@ -101,49 +105,38 @@ class FakeDriver:
         return await self.channel.request(SchedulerRequest(method=method, argument=argument), dict, DEFAULT_TIMEOUT)
 
 
-async def start_scheduler(tmp_path, identities, stderr):
-    with bind_unix_socket(str(tmp_path / "link")) as link:
+async def start_scheduler(tmp_path, stderr):
+    with bind_unix_socket(str(tmp_path / "link")) as link, bind_unix_socket(str(tmp_path / "connections")) as routed:
         return await asyncio.create_subprocess_exec(
             sys.executable, "-m", "computemesh.scheduler_plugin.server", "--link-fd", str(link.fileno()),
-            "--listen", "tls://127.0.0.1:0", "--identity", str(identities[Role.SCHEDULER].directory),
-            pass_fds=[link.fileno()], stderr=stderr,
-            env={**os.environ, "DASK_COMPUTEMESH__DRIVER__SCHEDULER_ORPHAN_TIMEOUT": "500 ms"},
+            "--connections-fd", str(routed.fileno()), pass_fds=[link.fileno(), routed.fileno()], stderr=stderr,
+            env={**os.environ, "TMPDIR": str(tmp_path), "DASK_COMPUTEMESH__DRIVER__SCHEDULER_ORPHAN_TIMEOUT": "500 ms"},
         )  # fmt: skip
 
 
 @contextlib.asynccontextmanager
 async def running_scheduler(tmp_path):
-    identities = create_identities(tmp_path)
-    driver = FakeDriver()
-    process = await start_scheduler(tmp_path, identities, asyncio.subprocess.DEVNULL)
+    driver, router = FakeDriver(), FakeRouter(tmp_path)
+    process = await start_scheduler(tmp_path, asyncio.subprocess.DEVNULL)
     await driver.connect(tmp_path / "link")
     try:
-        address = (await driver.wait_for(SchedulerStarted)).address
-        valid = {
-            certificate_digest(identity.certificate.read_bytes()): identity.name for identity in identities.values()
-        }
-        driver.send(AllowlistUpdate(valid=valid))
-        yield identities, driver, process, address
+        driver.send(router.configuration(), NodesSnapshot(nodes=(node("desk", pools=("day",)),)))
+        await driver.wait_for(SchedulerStarted)
+        yield router, driver, process
     finally:
         if process.returncode is None:
             process.kill()
             await process.wait()
         driver.crash()
         await driver.read_task
+        router.stop()
+        router.listener.close()
 
 
 async def test_serves_requests_until_orphaned(tmp_path):
-    async with running_scheduler(tmp_path) as (identities, driver, process, address):
-        assert address.startswith("tls://127.0.0.1:")
-        driver.send(NodesSnapshot(nodes=(node("desk", pools=("day",)),)))
-        node_security, user_security = (
-            MeshSecurity(identities[Role.NODE], PeerVerifier(allowlist=None)),
-            MeshSecurity(identities[Role.USER]),
-        )
-        async with (
-            Worker(address, name="desk", nthreads=1, security=node_security, protocol="tls", host="127.0.0.1"),
-            Client(address, security=user_security, asynchronous=True) as client,
-        ):
+    async with running_scheduler(tmp_path) as (router, driver, process):
+        async with router.worker(), router.client() as client:
+            assert (await client.scheduler.identity())["address"] == router.address
             assert (await driver.wait_for(WorkerUpdate)).node == "desk"
             future = client.submit(sum, [1, 2])
             assert await future == 3
@@ -166,7 +159,8 @@ async def test_serves_requests_until_orphaned(tmp_path):
 
 
 async def test_certificate_is_required(tmp_path):
-    async with running_scheduler(tmp_path) as (_, driver, process, address):
+    async with running_scheduler(tmp_path) as (router, driver, process):
+        address = router.address
         host, _, port = address.removeprefix("tls://").rpartition(":")
         reader, writer = await asyncio.open_connection(host, int(port))
         writer.write(b"\x00" * 64)
@@ -181,24 +175,14 @@ async def test_certificate_is_required(tmp_path):
 
 
 async def test_new_driver_adopts_scheduler(tmp_path):
-    async with (
-        running_scheduler(tmp_path) as (identities, driver, _, address),
-        Worker(
-            address,
-            name="desk",
-            nthreads=1,
-            security=MeshSecurity(identities[Role.NODE], PeerVerifier(allowlist=None)),
-            protocol="tls",
-            host="127.0.0.1",
-        ) as desk,
-    ):
+    async with running_scheduler(tmp_path) as (router, driver, _), router.worker() as desk:
         await driver.wait_for(WorkerUpdate)
         first = driver.messages.pop(0)
         driver.messages.clear()
         driver.crash()
         await driver.connect(tmp_path / "link")
         second = await driver.wait_for(SchedulerStarted)
-        assert (second.address, second.started_at, second.orphaned) == (address, first.started_at, True)
+        assert (second.started_at, second.orphaned) == (first.started_at, True)
         assert (await driver.wait_for(WorkerUpdate)).node == "desk", "workers are reported again"
         assert (await driver.request("tasks"))["states"] == {}
         assert "Waiting 0.5 s for a new driver" in (await driver.wait_for(SchedulerLog)).text
@@ -206,11 +190,22 @@ async def test_new_driver_adopts_scheduler(tmp_path):
         assert await driver.wait_for(SchedulerLog, lambda line: "distributed.scheduler: Remove worker" in line.text)
 
 
+async def test_revocation_then_shutdown(tmp_path):
+    async with running_scheduler(tmp_path) as (router, driver, process), router.client() as client:
+        comm = await connect(router.address, **router.security(Role.NODE, "desk").get_connection_args("worker"))
+        driver.send(router.configuration(revoked_nodes={"desk": time.time() + 1}))
+        assert (await driver.wait_for(SchedulerEvent)).kind == "certificate-rejected"
+        with pytest.raises(CommClosedError):
+            await comm.read()
+        await client.shutdown()
+        async with asyncio.timeout(20):
+            assert await process.wait() == 0
+
+
 async def test_exits_if_no_driver_connects(tmp_path):
-    identities = create_identities(tmp_path)
-    process = await start_scheduler(tmp_path, identities, asyncio.subprocess.PIPE)
+    process = await start_scheduler(tmp_path, asyncio.subprocess.PIPE)
     async with asyncio.timeout(30):
         _, stderr = await process.communicate()
     assert process.returncode == 1
-    assert b"Cannot start the scheduler at tls://127.0.0.1:0" in stderr
+    assert b"Cannot start the scheduler: no driver connected" in stderr
     assert b"Traceback" not in stderr
