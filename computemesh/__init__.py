@@ -20,6 +20,7 @@ __all__ = [
     "Job",
     "LocalMesh",
     "Mesh",
+    "MeshCluster",
     "MeshFuture",
     "__version__",
     "as_completed",

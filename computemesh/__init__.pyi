@@ -3,6 +3,7 @@ from .kernel.checkpoint.api import checkpoint as checkpoint
 from .kernel.checkpoint.api import progress as progress
 from .kernel.checkpoint.api import restore as restore
 from .kernel.checkpoint.api import resume as resume
+from .kernel.client.cluster import MeshCluster as MeshCluster
 from .kernel.client.connection import Mesh as Mesh
 from .kernel.client.connection import connect as connect
 from .kernel.client.decorator import task as task

@@ -8,6 +8,7 @@
     ├── DriverError
     │   ├── DriverUnreachableError
     │   ├── AuthenticationError
+    │   ├── ClusterStartError
     │   └── RequestRejectedError
     ├── NotConnectedError
     ├── AgentNotRunningError
@@ -49,6 +50,10 @@ class DriverUnreachableError(DriverError, ConnectionError):
 
 class AuthenticationError(DriverError):
     """A certificate is missing, untrusted, expired, revoked or has the wrong role."""
+
+
+class ClusterStartError(DriverError):
+    """The user's environment cannot be built on the mesh, or the cluster's scheduler does not start."""
 
 
 class RequestRejectedError(DriverError):

@@ -5,6 +5,8 @@ from __future__ import annotations
 import atexit
 import itertools
 import os
+import sys
+import time
 from collections.abc import Generator, Iterable
 from html import escape
 from pathlib import Path
@@ -18,21 +20,30 @@ from distributed.utils import NoOpAwaitable
 
 import computemesh
 from computemesh import config
-from computemesh.exceptions import ConfigurationError, DriverError
-from computemesh.net.api_client import DriverClient
+from computemesh.exceptions import ClusterStartError, ConfigurationError, DriverError
 from computemesh.sandbox.scheduler import ISOLATING_LAYERS
-from computemesh.security.dask_tls import client_security
+from computemesh.security.dask_tls import ClusterSecurity
 from computemesh.testing import MeshHarness
 from computemesh.utils.formatting import format_count
 
 CONNECT_TIMEOUT = 30.0
 DRAIN_TIMEOUT = 600.0
 MIN_NODE_MEMORY_MB = 256
+UNSANDBOXED_NOTICE = (
+    "This machine has no sandbox that isolates files. Tasks on this LocalMesh can read and change your files, "
+    "as on a Dask LocalCluster."
+)
 SETTINGS = {
     # A file in the working directory must not shadow a module of the driver or an agent.
     "PYTHONSAFEPATH": "1",
     # An agent that accepts migrations listens on all interfaces.
     "DASK_COMPUTEMESH__AGENT__MIGRATION": "False",
+    # The mesh listens on the loopback address and runs only this user's code, as a LocalCluster does.
+    "DASK_COMPUTEMESH__AGENT__ALLOW_UNSANDBOXED": "True",
+    "DASK_COMPUTEMESH__CLUSTERS__ALLOW_UNSANDBOXED": "True",
+    # Workers stay on all nodes until the mesh is closed.
+    "DASK_COMPUTEMESH__CLUSTERS__WARM_WORKERS": "1000",
+    "DASK_COMPUTEMESH__CLUSTERS__IDLE_TIMEOUT": "3650 days",
 }
 
 
@@ -41,7 +52,8 @@ class LocalMesh:
 
     The driver and each node agent are separate processes. They listen only on the loopback address, use TLS with a new
     certificate authority, and use the sandbox if this machine has one. They stop when the mesh is closed or this Python
-    process exits. An existing login to another mesh is not changed. Live migration is disabled.
+    process exits. Each node runs one worker of your cluster. An existing login to another mesh is not changed. Live
+    migration is disabled.
 
     Parameters
     ----------
@@ -95,6 +107,8 @@ class LocalMesh:
         self._nodes: list[str] = []
         self._numbers = itertools.count(1)
         self._connection: computemesh.Mesh | None = None
+        self._cluster: computemesh.MeshCluster | None = None
+        self._sandbox: str | None = None  # Empty if there is none. None until a node has started.
         self._pid = os.getpid()
         self._harness = MeshHarness(writable=writable, environment=SETTINGS)  # Starts and stops the processes.
         self._harness.node_options = ("--dedicated", "--threads", str(threads_per_node), "--memory", f"{memory}B")
@@ -102,13 +116,18 @@ class LocalMesh:
         atexit.register(self.close)
         try:
             self._harness.start_driver()
-            self._user, status = self._harness.login("local"), self._harness.api.status()
-            self.scheduler_address, self.security = status.scheduler, client_security(self._user, status)
+            self._cluster = computemesh.MeshCluster(identity=self._harness.login("local"), timeout=CONNECT_TIMEOUT)
+            self.scheduler_address = self._cluster.scheduler_address
             self.status = Status.running
             self.scale(n_nodes)
         except BaseException:
             self.close()
             raise
+
+    @property
+    def security(self) -> ClusterSecurity:
+        """Dask's TLS configuration for ``Client(cluster)``."""
+        return self._get_cluster().security
 
     @property
     def nodes(self) -> list[str]:
@@ -120,7 +139,7 @@ class LocalMesh:
         """A new link that signs one browser in to the dashboard, once and within ten minutes. Empty after `close`."""
         if self.status != Status.running:
             return ""  # Dask reads this property to display a closed client.
-        return DriverClient(self._user, rediscover=False).sign_in_url()
+        return self._get_cluster().dashboard_link
 
     def get_client(self) -> Client:
         """Make this mesh the default for Dask, ``mesh.submit`` and ``%%mesh``.
@@ -137,9 +156,9 @@ class LocalMesh:
         >>> cluster.get_client().submit(pow, 2, 10).result()  # doctest: +SKIP
         1024
         """
-        self._check_open()
+        cluster = self._get_cluster()
         if self._connection is None or self._connection.closed:
-            self._connection = computemesh.connect(home=self.home, timeout=CONNECT_TIMEOUT)
+            self._connection = computemesh.connect(cluster)
             self._connection.client.cluster = self
         return self._connection.client
 
@@ -163,7 +182,7 @@ class LocalMesh:
         --------
         >>> cluster.scale(4)  # doctest: +SKIP
         """
-        self._check_open()
+        cluster = self._get_cluster()
         _check_count("n", n, minimum=0)
         self._nodes = self.nodes  # Forget the nodes whose agents have exited.
         while len(self._nodes) > n:
@@ -176,11 +195,30 @@ class LocalMesh:
         try:
             for name in added:
                 self._harness.enroll_node(name)
+            cluster.adapt(minimum=n)
             self._harness.start_nodes(*added)
+            if added:
+                self._wait_for_workers(cluster, added)
         except BaseException:
             self._harness.terminate(added)
             raise
         self._nodes += added
+        if added and self._sandbox is None:
+            sandbox = self._harness.node(added[0])["info"]["sandbox"].partition(" ")[0]
+            isolated = sandbox in ISOLATING_LAYERS and self._harness.api.status().scheduler_sandbox in ISOLATING_LAYERS
+            self._sandbox = sandbox if isolated else ""
+            if not isolated:
+                print(UNSANDBOXED_NOTICE, file=sys.stderr)
+
+    def _wait_for_workers(self, cluster: computemesh.MeshCluster, nodes: list[str]) -> None:
+        # Workers of killed nodes are listed for some more seconds, so counting workers is not enough.
+        while missing := set(nodes) - cluster.workers.keys():
+            failed_nodes = cluster.describe().failed_nodes
+            for name in missing:
+                self._harness.check_running(name)
+                if name in failed_nodes:
+                    raise ClusterStartError(f"Node {name} cannot start a worker: {failed_nodes[name]}")
+            time.sleep(0.05)
 
     def kill_node(self, name: str) -> None:
         """Kill all processes of a node without notice, to test how a computation handles the failure.
@@ -219,13 +257,16 @@ class LocalMesh:
             try:
                 if self._connection is not None:
                     self._connection.close()
+                if self._cluster is not None:
+                    self._cluster.close()
             finally:
                 self._harness.close()
         return NoOpAwaitable()  # `Client.shutdown` awaits the result.
 
-    def _check_open(self) -> None:
-        if self.status != Status.running:
+    def _get_cluster(self) -> computemesh.MeshCluster:
+        if self.status != Status.running or self._cluster is None:
             raise ConfigurationError("This LocalMesh is closed. Create a new one.")
+        return self._cluster
 
     def __await__(self) -> Generator[None, None, Self]:
         # `Client(cluster)` awaits the cluster.
@@ -244,11 +285,9 @@ class LocalMesh:
         nodes = self.nodes
         summary = f"{self._harness.address}, {format_count(len(nodes), 'node')}"
         try:
-            scheduler_sandbox = self._harness.api.status().scheduler_sandbox
+            self._harness.api.status()
             if nodes:
-                sandbox = self._harness.node(nodes[0])["info"]["sandbox"].partition(" ")[0]
-                isolated = sandbox in ISOLATING_LAYERS and scheduler_sandbox in ISOLATING_LAYERS
-                summary += f", sandbox: {sandbox}" if isolated else ", unsandboxed"
+                summary += f", sandbox: {self._sandbox}" if self._sandbox else ", unsandboxed"
         except DriverError:
             summary += ", driver unreachable"
         return f"<LocalMesh: {summary}>"

@@ -7,19 +7,16 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
-from contextvars import ContextVar
 from html import escape
 from typing import Any, Protocol, Self
 
 from dask.system import CPU_COUNT
 from dask.typing import Key
-from distributed import Client, Future, default_client, get_client, get_worker, secede
-from distributed.client import SourceCode
+from distributed import Client, Future, Status, default_client, get_client, get_worker, secede
 
 from computemesh import config
 from computemesh.exceptions import (
+    AuthenticationError,
     ConfigurationError,
     DriverError,
     DriverUnreachableError,
@@ -28,10 +25,11 @@ from computemesh.exceptions import (
     RequestRejectedError,
 )
 from computemesh.kernel.client import dask_compat
-from computemesh.kernel.client.dashboard import client_html, dashboard_url, sign_in_url
-from computemesh.kernel.client.renewal import CertificateRenewer
+from computemesh.kernel.client.cluster import MeshCluster
+from computemesh.kernel.client.dask_client import RECONNECT_TIMEOUT, MeshClient, connect_to_cluster
 from computemesh.kernel.client.upload_cache import UploadCache
 from computemesh.kernel.client.uploads import Uploads
+from computemesh.kernel.display.cluster import count_workers, describe_wait
 from computemesh.kernel.display.reports import (
     NodeList,
     Placement,
@@ -42,31 +40,23 @@ from computemesh.kernel.display.reports import (
     rows_from_plugin,
 )
 from computemesh.kernel.display.stream import OutputRouter
-from computemesh.kernel.remote.context import get_shell
-from computemesh.kernel.serialization.modules import wrap_graph
-from computemesh.models.jobs import CELL_FILENAME_PREFIX
-from computemesh.net.api_client import DriverClient, local_versions
-from computemesh.security.credentials import Identity, find_identity, home_directory
-from computemesh.security.dask_tls import MeshSecurity, client_security
-from computemesh.security.delegation import delegated_identity, in_task, request_delegated_identity
+from computemesh.runtime.cluster import CREDENTIALS_VARIABLE, get_task_security, secede_task
+from computemesh.security.credentials import Identity
+from computemesh.security.dask_tls import ClusterSecurity
 from computemesh.utils.errors import log_and_suppress
 from computemesh.utils.formatting import format_count
 
-RECONNECT_TIMEOUT = 30.0
-"""Seconds to wait for a restarting scheduler."""
 CONNECT_RETRY_INTERVAL = 30.0
 """Seconds between implicit connection attempts, so that not every cell waits for an unreachable mesh."""
 SUBMISSION_TIMEOUT = 2.0
 """Seconds to wait for a new task to reach the scheduler. RPCs can overtake the batched stream that carries it."""
-MAX_TITLE_LENGTH = 120
+NODE_CACHE_DURATION = 2.0
+"""Seconds for which `Mesh.count_slots` reuses the list of nodes."""
 
-JobLabel = tuple[SourceCode, ...]
-"""A job's ID and dashboard title, encoded as the source code that Dask sends with a graph. Empty outside notebooks."""
-
-_job_label: ContextVar[JobLabel | None] = ContextVar("job_label", default=None)
 _thread_state = threading.local()
 _lock = threading.RLock()
 _current: Mesh | None = None
+_task_mesh: Mesh | None = None  # Only in task processes.
 _last_failure: tuple[float, Exception] | None = None  # Monotonic time and error of the last implicit `connect`.
 _warned_local = False
 
@@ -80,99 +70,13 @@ TaskReference = Key | _HasKey
 """A task's key, its future, or a job."""
 
 
-def current_job_label() -> JobLabel:
-    """Return the label set by `use_job_label`, or else the number and first line of the running cell."""
-    if (label := _job_label.get()) is not None:
-        return label
-    shell = get_shell()
-    # IPython stores the source of the running cell here. Dask reads the same attribute.
-    text = str(getattr(getattr(shell, "history_manager", None), "_i00", ""))
-    title = text.lstrip()[:MAX_TITLE_LENGTH].partition("\n")[0].rstrip()
-    return make_job_label(shell.execution_count, title) if shell and title else ()
-
-
-def make_job_label(cell_id: object, title: str) -> JobLabel:
-    """Create a label from a cell's execution count or the ID of a notebook run."""
-    return (SourceCode(title[:MAX_TITLE_LENGTH], 0, 0, f"{CELL_FILENAME_PREFIX}{cell_id}"),)
-
-
-@contextmanager
-def use_job_label(label: JobLabel) -> Iterator[None]:
-    """Label the graphs submitted in this block. A background thread needs this while other cells run."""
-    token = _job_label.set(label)
-    try:
-        yield
-    finally:
-        _job_label.reset(token)
-
-
-class MeshClient(Client):
-    """A Dask client that labels jobs, pickles local modules by value and records when it was disconnected."""
-
-    disconnected_at: float | None = None
-
-    def __init__(self, *args: Any, identity: Identity | None = None, **kwargs: Any) -> None:
-        self._mesh_identity = identity
-        super().__init__(*args, **kwargs)  # type: ignore[no-untyped-call]
-        # The first connection should fail fast, but a restarting scheduler needs more time.
-        dask_compat.set_reconnect_timeout(self, RECONNECT_TIMEOUT)
-
-    @property
-    def dashboard_link(self) -> str | None:
-        """Link to the dashboard.
-
-        Returns
-        -------
-        str or None
-            On a mesh, a new link that signs one browser in as you, once and within ten minutes. On another Dask
-            cluster, the link to Dask's dashboard, or None if there is no dashboard.
-
-        Raises
-        ------
-        DriverError
-            If the driver is unreachable or rejects your certificate.
-
-        Examples
-        --------
-        >>> webbrowser.open(mesh.connect().client.dashboard_link)  # doctest: +SKIP
-        """
-        if self._mesh_identity is not None:
-            return sign_in_url(self._mesh_identity)
-        link: str | None = None
-        with suppress(KeyError):
-            link = super().dashboard_link
-        return link
-
-    def _repr_html_(self) -> str:
-        identity = self._mesh_identity
-        if identity is None:
-            return str(super()._repr_html_())  # type: ignore[no-untyped-call]
-        info = self.scheduler_info() if self.status == "running" else {}
-        return client_html(identity.name, self.status, dashboard_url(identity), info)
-
-    def _graph_to_futures(self, expr: Any, *args: Any, **kwargs: Any) -> Any:
-        return super()._graph_to_futures(wrap_graph(expr), *args, **kwargs)  # type: ignore[no-untyped-call]
-
-    @staticmethod
-    def _get_computation_code(stacklevel: int | None = None, nframes: int = 1) -> tuple[SourceCode, ...]:
-        """Add the job label to each graph. Dask passes `stacklevel` only for performance reports."""
-        if stacklevel is not None:
-            return Client._get_computation_code(stacklevel + 1, nframes)
-        return (*current_job_label(), *Client._get_computation_code(None, nframes))
-
-    async def _reconnect(self) -> None:
-        self.disconnected_at = time.time()
-        # Bypass Dask's decorator, which logs a traceback whenever a new client cancels this attempt.
-        await getattr(Client._reconnect, "__wrapped__", Client._reconnect)(self)
-
-
 class Mesh:
     """A connection to a mesh, to another Dask cluster or to local threads, as returned by `connect`.
 
     Attributes
     ----------
-    identity : Identity or None
-        The user's credentials. None if this is not a connection to a mesh.
+    cluster : MeshCluster or None
+        Your cluster. None if this is not a connection to a mesh, and inside a task.
     local : bool
         Whether tasks run on threads of this process because no mesh was found.
 
@@ -187,31 +91,34 @@ class Mesh:
         self,
         client: Client,
         *,
-        identity: Identity | None = None,
         address: str = "",
         local: bool = False,
         owned: bool = True,
+        owns_cluster: bool = False,
     ) -> None:
-        self.identity = identity
+        self.cluster = client.cluster if isinstance(client.cluster, MeshCluster) else None
         self.local = local
         self._address = address
         self._owned = owned  # Whether `close` also closes the client.
+        self._owns_cluster = owns_cluster
         self._pid = os.getpid()
         self._client = client
         self._lock = threading.Lock()
-        self._renewer: CertificateRenewer | None = None
+        self._cached_slots = (0.0, 0)  # Monotonic expiration time and count.
         self._scheduler_without_plugin = ""
         self.warned_no_migration = False
         self.outputs = OutputRouter()
         self.upload_cache = UploadCache()
         self.uploads = Uploads()
-        if identity is not None:
-            self._renewer = _create_renewer(identity)
-            self._renewer.start()
+
+    @property
+    def identity(self) -> Identity | None:
+        """Your credentials for the driver, or None if there is no `cluster`."""
+        return None if self.cluster is None else self.cluster.identity
 
     @property
     def client(self) -> Client:
-        """The Dask client. Access reconnects after a scheduler restart, and raises `DriverError` if that fails."""
+        """The Dask client. Access reconnects, replaces a stopped cluster, and raises `DriverError` if that fails."""
         if self._pid != os.getpid():
             # The client's event loop thread does not exist after a fork, so every call would hang.
             raise RequestRejectedError(
@@ -219,23 +126,50 @@ class Mesh:
             )
         with self._lock:
             deadline = time.monotonic() + RECONNECT_TIMEOUT
-            # Only external clusters wait for Dask to reconnect. On a mesh, asking the driver for the address is faster.
-            while self.identity is None and self._client.status == "connecting" and time.monotonic() < deadline:
+            # Only external clusters wait for Dask to reconnect. On a mesh, the driver knows when to connect.
+            while self.cluster is None and self._client.status == "connecting" and time.monotonic() < deadline:
                 time.sleep(0.05)
             if self._client.status != "running":
                 self._reconnect()
             return self._client
 
     @property
-    def disconnected_at(self) -> float | None:
-        """When the scheduler connection was last lost, in seconds since the epoch, or None."""
-        return getattr(self._client, "disconnected_at", None)
-
-    @property
     def closed(self) -> bool:
         """Whether the connection is permanently closed."""
-        disconnected = self._client.status not in {"running", "connecting"}
-        return disconnected and self.identity is None and not self._address
+        if self.cluster is not None and self._owned:
+            return bool(self.cluster.status != Status.running)
+        return self._client.status not in {"running", "connecting"} and not self._address
+
+    def update_environment(self) -> None:
+        """Install the packages that were added to this interpreter on the cluster, and wait for that.
+
+        :meta private:
+        """
+        if self.cluster is not None:
+            self.cluster.session.update_environment()
+
+    def explain_wait(self) -> str:
+        """Return the build or the lack of slots that delays new tasks, if any, and report failed nodes.
+
+        :meta private:
+        """
+        if self.cluster is None:
+            return ""
+        info = self.cluster.session.try_refresh()
+        self.cluster.session.report_failed_nodes()
+        return describe_wait(info)
+
+    def count_slots(self) -> int:
+        """Return how many tasks can run at once, at least 1. On a mesh, this includes nodes without a worker yet.
+
+        :meta private:
+        """
+        if self.cluster is not None and time.monotonic() >= self._cached_slots[0]:
+            with log_and_suppress(DriverError):
+                cores = sorted((max(1, int(row.cores)) for row in self._fetch_nodes() if row.available), reverse=True)
+                slots = sum(cores[: self.cluster.session.info.options.maximum])
+                self._cached_slots = (time.monotonic() + NODE_CACHE_DURATION, slots)
+        return max(1, self._cached_slots[1], sum(self.client.nthreads().values()))
 
     def nodes(self) -> NodeList:
         """List the nodes, like `computemesh.nodes`.
@@ -254,8 +188,8 @@ class Mesh:
         return nodes
 
     def _fetch_nodes(self) -> NodeList:
-        if self.identity is not None:
-            return fetch_nodes(self.identity)
+        if self.cluster is not None:
+            return fetch_nodes(self.cluster.identity, self.cluster.session.try_refresh())
         response = self.call_plugin("mesh_nodes")
         info = self.client.scheduler_info(n_workers=-1)
         if response is not None:
@@ -331,48 +265,46 @@ class Mesh:
         return response
 
     def close(self) -> None:
-        """Close the connection. A client that was passed to `connect` stays open.
+        """Close the connection. A client or cluster that was passed to `connect` stays open.
 
         Examples
         --------
         >>> connection = mesh.connect()  # doctest: +SKIP
         >>> connection.close()  # doctest: +SKIP
         """
-        if self._renewer is not None:
-            self._renewer.stop()
         self.upload_cache.clear()
         # `Client.shutdown` of a `LocalMesh` calls this on the client's event loop, and then closes the client itself.
         if self._owned and self._client.status != "closing":
             self._client.close()
-        self.identity, self._address = None, ""
+        if self.cluster is not None and self._owns_cluster:
+            self.cluster.close()
+        self.cluster, self._address = None, ""
 
     def _reconnect(self) -> None:
-        if self.identity is None:
-            if self.local:
-                self._client = _start_local_client()
-                return
-            if self._address:
-                disconnected_at = self.disconnected_at
-                self._client = _connect_to_address(self._address, RECONNECT_TIMEOUT)
-                self._client.disconnected_at = disconnected_at
-                return
+        old = self._client
+        if self.local:
+            self._client = _start_local_client()
+        elif self._address:
+            security = old.security if isinstance(old.security, ClusterSecurity) else None
+            self._client = (
+                _connect_task(security) if security else _connect_to_address(self._address, RECONNECT_TIMEOUT)
+            )
+        elif self.cluster is not None and self._owned:
+            self._client = self.cluster.create_client(restart=True)
+            self._client.cluster = old.cluster  # This can be a `LocalMesh`.
+            if old.status != "closed":
+                dask_compat.inherit_default_config(old, self._client)
+            # Closing waits for the unreachable scheduler, so do it in the background.
+            threading.Thread(target=_close_stale_client, args=(old,), name="computemesh-close", daemon=True).start()
+        else:
             raise NotConnectedError("The connection is closed. Call `mesh.connect()` to open a new one.")
-        if self._renewer is not None:
-            self._renewer.stop()
-        old, disconnected_at = self._client, self.disconnected_at
-        self._client = _connect_to_mesh(self.identity, RECONNECT_TIMEOUT)
-        self._client.disconnected_at, self._client.cluster = disconnected_at, old.cluster
-        dask_compat.inherit_default_config(old, self._client)
-        # Closing waits for the unreachable scheduler, so do it in the background.
-        threading.Thread(target=_close_stale_client, args=(old,), name="computemesh-close", daemon=True).start()
-        self._renewer = _create_renewer(self.identity)
-        self._renewer.start()
 
     def _describe_address(self) -> str:
         if self.local:
             return "local threads (no mesh)"
-        address = dask_compat.get_scheduler_address(self._client)
-        return f"{self.identity.driver}, scheduler {address}" if self.identity else address
+        if self.cluster is not None:
+            return f"{self.cluster.identity.driver}, cluster {self.cluster.id}"
+        return dask_compat.get_scheduler_address(self._client)
 
     def __enter__(self) -> Self:
         return self
@@ -383,6 +315,10 @@ class Mesh:
     def __repr__(self) -> str:
         if self._client.status != "running":
             return f"<Mesh: {self._client.status}>"
+        if self.cluster is not None:
+            info = self.cluster.session.try_refresh()
+            size = f"{format_count(count_workers(info), 'worker')}, {format_count(info.slots, 'slot')}"
+            return f"<Mesh: {self._describe_address()}, {size}>"
         workers = self._client.scheduler_info(n_workers=-1)["workers"].values()
         slots = sum(worker["nthreads"] for worker in workers)
         return f"<Mesh: {self._describe_address()}, {format_count(len(workers), 'node')}, {slots} slots>"
@@ -399,13 +335,8 @@ def _is_in_flight(task: TaskReference, response: dict[str, object] | None) -> bo
     return response is not None and response.get("state") == "unknown" and getattr(task, "status", None) == "pending"
 
 
-def _create_renewer(identity: Identity) -> CertificateRenewer:
-    # A delegated identity is a short-lived certificate with which a task acts as its user.
-    return CertificateRenewer(identity, request_delegated_identity if identity.delegated and in_task() else None)
-
-
 def connect(
-    address: str | None = None,
+    address: str | MeshCluster | None = None,
     *,
     home: str | os.PathLike[str] | None = None,
     client: Client | None = None,
@@ -413,14 +344,15 @@ def connect(
 ) -> Mesh:
     """Connect to a mesh and make it the default for this process.
 
-    This closes the previous default connection. Other functions connect implicitly if necessary, and use local threads
-    if they find no mesh.
+    This starts your cluster or reuses the running one, and closes the previous default connection. Other functions
+    connect implicitly if necessary, and use local threads if they find no mesh. Inside a task, this returns a
+    connection to the task's cluster.
 
     Parameters
     ----------
-    address : str, optional
-        Address of an external Dask scheduler, such as ``"tcp://10.0.0.5:8786"``. By default, use the credentials saved
-        by ``mesh login`` or ``mesh up``.
+    address : str or MeshCluster, optional
+        A cluster, or the address of an external Dask scheduler, such as ``"tcp://10.0.0.5:8786"``. By default, use the
+        credentials saved by ``mesh login`` or ``mesh up``.
     home : path-like, optional
         Directory of those credentials. The default is ``$COMPUTEMESH_HOME`` or the platform's configuration directory.
     client : distributed.Client, optional
@@ -436,8 +368,10 @@ def connect(
     ------
     NotConnectedError
         If there are no credentials.
+    ClusterStartError
+        If your environment cannot be built on the mesh, or the scheduler does not start.
     DriverError
-        If the mesh is unreachable, rejects the credentials, or has a different Python or Dask version.
+        If the mesh is unreachable, rejects the credentials, or refuses the cluster because of a quota.
     ConfigurationError
         If the configuration is invalid, or both `address` and `client` are given.
 
@@ -446,7 +380,7 @@ def connect(
     >>> client = mesh.connect().client  # doctest: +SKIP
     """
     global _current, _last_failure
-    if address is None and client is None and home is None and (mesh := _get_worker_mesh()) is not None:
+    if address is None and client is None and home is None and (mesh := _get_task_mesh()) is not None:
         return mesh
     config.validate()
     timeout = config.get_seconds("notebook.connect-timeout") if timeout is None else float(timeout)
@@ -455,11 +389,21 @@ def connect(
             if address is not None:
                 raise ConfigurationError("Pass either an address or a client to connect(), not both.")
             mesh = Mesh(client, owned=False)
+        elif isinstance(address, MeshCluster):
+            # The previous connection must not close the cluster if it has created it.
+            inherited = _current is not None and _current.cluster is address and _current._owns_cluster
+            mesh = Mesh(address.create_client(), owns_cluster=inherited)
+            if _current is not None and inherited:
+                _current._owns_cluster = False
         elif address is not None:
             mesh = Mesh(_connect_to_address(address, timeout), address=address)
         else:
-            identity = delegated_identity() if home is None and in_task() else find_identity(home_directory(home))
-            mesh = Mesh(_connect_to_mesh(identity, timeout), identity=identity)
+            cluster = MeshCluster(home=home, timeout=timeout)
+            try:
+                mesh = Mesh(cluster.create_client(), owns_cluster=True)
+            except BaseException:
+                cluster.close()
+                raise
         if _current is not None and _current._client is not mesh._client:
             dask_compat.inherit_default_config(_current._client, mesh._client)
             _current.close()
@@ -480,10 +424,10 @@ def get_mesh() -> Mesh:
 def find_mesh() -> Mesh | None:
     """Return the current connection, use Dask's default client, or connect with the saved credentials.
 
-    If all three fail, print the reason once and return None.
+    If there is no mesh to reach, print the reason once and return None. If a mesh cannot start the cluster, raise.
     """
     global _current, _last_failure
-    if (mesh := _get_worker_mesh()) is not None:
+    if (mesh := _get_task_mesh()) is not None:
         return mesh
     with _lock:
         existing = _get_external_client()
@@ -495,10 +439,7 @@ def find_mesh() -> Mesh | None:
         if _last_failure is None or time.monotonic() - _last_failure[0] > CONNECT_RETRY_INTERVAL:
             try:
                 return connect()
-            except (NotConnectedError, DriverError) as error:
-                if in_task():
-                    # A fallback would hide that the subtasks do not run on the mesh.
-                    raise
+            except (NotConnectedError, DriverUnreachableError, AuthenticationError) as error:
                 _last_failure = (time.monotonic(), error)
         _warn_local(_last_failure[1])
         return None
@@ -513,21 +454,24 @@ def disconnect() -> None:
         _current, _last_failure, _warned_local = None, None, False
 
 
-def _get_worker_mesh() -> Mesh | None:
-    """Return the connection for a task in a worker thread, or None elsewhere.
+def _get_task_mesh() -> Mesh | None:
+    """Return the connection to the cluster that runs this task, or None outside a task.
 
-    The task secedes from the thread pool, so that it can wait for its subtasks. Only external Dask workers allow this,
-    because a mesh worker serves several users and must not share its credentials.
+    The task gives up its slot, so that it can wait for its subtasks.
     """
+    global _task_mesh
     try:
         worker = get_worker()
     except ValueError:
-        # This includes task processes, which connect with a delegated identity.
-        return None
-    if isinstance(worker.security, MeshSecurity):
-        raise InvalidRequirementError(
-            'A task in a worker thread cannot use the mesh. Decorate it with @mesh.task(executor="process").'
-        )
+        if not os.environ.get(CREDENTIALS_VARIABLE):
+            return None
+        # This is a task process, or a process that a task has started, such as a notebook's kernel.
+        secede_task()
+        with _lock:
+            if _task_mesh is None or _task_mesh.closed or _task_mesh._pid != os.getpid():
+                security = get_task_security()
+                _task_mesh = security and Mesh(_connect_task(security), address=security.scheduler_address)
+            return _task_mesh
     key = worker.get_current_task()
     if getattr(_thread_state, "key", None) != key:
         _thread_state.mesh, _thread_state.key = Mesh(get_client(), owned=False), key
@@ -574,38 +518,9 @@ def _connect_to_address(address: str, timeout: float) -> MeshClient:
         ) from None
 
 
-def _connect_to_mesh(identity: Identity, timeout: float) -> MeshClient:
-    driver = DriverClient(identity, timeout=timeout)
-    deadline = time.monotonic() + timeout
-    status = driver.status()
-    while not status.scheduler:
-        if time.monotonic() > deadline:
-            raise DriverUnreachableError(
-                f"The driver at {identity.driver} has not started its scheduler yet. Try again shortly."
-            )
-        time.sleep(0.1)
-        status = driver.status()
-    local = local_versions()
-    for name in ("python", "distributed"):
-        remote = getattr(status.versions, name)
-        if remote != getattr(local, name):
-            remedy = (
-                f"Use a Python {remote} kernel"
-                if name == "python"
-                else f"Run `pip install {name}=={remote}` and restart the kernel"
-            )
-            raise RequestRejectedError(
-                f"This notebook has {name} {getattr(local, name)}, but the mesh at {identity.driver} has {remote}. "
-                f"The versions must match. {remedy}."
-            )
-    try:
-        security = client_security(driver.identity, status)
-        return MeshClient(status.scheduler, identity=identity, security=security, timeout=timeout)
-    except OSError as error:
-        raise DriverUnreachableError(
-            f"The driver at {identity.driver} is reachable, but its scheduler at {status.scheduler} did not respond "
-            f"within {timeout:g} s ({error}). Check whether a firewall blocks the port."
-        ) from None
+def _connect_task(security: ClusterSecurity) -> MeshClient:
+    # The name tells the scheduler that this client must not keep the cluster running.
+    return connect_to_cluster(security, name="worker-task")
 
 
 def _close_stale_client(client: Client) -> None:

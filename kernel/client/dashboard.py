@@ -22,19 +22,9 @@ def dashboard_url(identity: Identity) -> str:
     return f"{driver_url(identity.driver)}/ui/"
 
 
-def sign_in_url(identity: Identity) -> str:
-    """Return a new dashboard URL that signs one browser in, once and within ten minutes.
-
-    A task's delegated identity gets the plain URL, because task output is logged on nodes.
-    """
-    if identity.delegated:
-        return dashboard_url(identity)
-    return DriverClient(identity).sign_in_url()
-
-
-def client_html(user: str, status: str, url: str, info: Mapping[str, Any]) -> str:
+def client_html(user: str, cluster: str, status: str, url: str, info: Mapping[str, Any]) -> str:
     """Render a client and its ``scheduler_info`` as a table. Notebooks save `url`, so it must not contain a secret."""
-    rows = {"User": escape(user), "Status": escape(status)}
+    rows = {"User": escape(user), "Cluster": escape(cluster), "Status": escape(status)}
     if info:
         rows["Scheduler"] = escape(info["address"])
         rows["Workers"] = escape(str(info["n_workers"]))

@@ -13,6 +13,7 @@ from dask.utils import key_split, typename
 from distributed import CancelledError, Client, Future
 
 from computemesh.exceptions import TaskInterruptedError
+from computemesh.kernel.client.dask_client import MeshClient
 from computemesh.kernel.display.progress import format_panel_link
 from computemesh.kernel.display.renderers import show_live
 
@@ -61,13 +62,19 @@ def as_mesh_future(future: Future[T]) -> MeshFuture[T]:
     return MeshFuture(future.key, future.client)
 
 
-def scheduler_lost_error(error: BaseException, disconnected_at: float | None) -> TaskInterruptedError | None:
+def scheduler_lost_error(error: BaseException, client: Client) -> TaskInterruptedError | None:
     """Return the error to raise if a lost scheduler connection caused `error`, or else None."""
     # Dask's error for one future has a `reason` attribute. Its error for several has the reason only in the message.
     reasons = f"{getattr(error, 'reason', '')} {error}"
     if not isinstance(error, CancelledError) or "scheduler-connection-lost" not in reasons:
         return None
+    disconnected_at = client.disconnected_at if isinstance(client, MeshClient) else None
     timestamp = time.strftime(" at %H:%M:%S", time.localtime(disconnected_at)) if disconnected_at else ""
+    if isinstance(client, MeshClient) and (cluster := client.get_stopped_cluster()):
+        return TaskInterruptedError(
+            f"Cluster {cluster} was stopped, and its results were lost{timestamp}. `mesh events` shows why. "
+            "Submit the tasks again to start a new cluster."
+        )
     return TaskInterruptedError(
         f"The scheduler was restarted{timestamp}, or the connection to it was lost. Submit the tasks again."
     )
@@ -79,7 +86,7 @@ def translate_errors(client: Client) -> Iterator[None]:
     try:
         yield
     except CancelledError as error:
-        lost = scheduler_lost_error(error, getattr(client, "disconnected_at", None))
+        lost = scheduler_lost_error(error, client)
         raise lost or TaskInterruptedError(f"The task {getattr(error, 'key', '')} was cancelled.") from None
     except FileNotFoundError as error:
         name = error.filename

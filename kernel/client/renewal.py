@@ -46,9 +46,6 @@ class CertificateRenewer:
 
     def check(self) -> None:
         """Renew the certificate if it is due."""
-        if self._identity.delegated and self._renew is None:
-            # The task that started this process renews its delegated identity (a short-lived user certificate).
-            return
         try:
             if self._identity.renewal_due(self._clock()):
                 if self._renew is None:

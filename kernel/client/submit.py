@@ -423,6 +423,7 @@ def submit_calls(
     defaults = {name: value for name, value in config.get_section("tasks").items() if value}
     spec = validate_options({**defaults, **get_options(function), **options})
     mesh = get_mesh()
+    mesh.update_environment()
     takes_snapshots = not isinstance(spec.get("checkpoint", False), bool)
     if spec.get("migrate") or takes_snapshots:
         warn_if_cannot_migrate(mesh)

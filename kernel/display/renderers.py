@@ -28,7 +28,7 @@ logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 REFRESH_INTERVAL = 1.0  # seconds
-_ERASE_LINE = "\r\x1b[2K"
+ERASE_LINE = "\r\x1b[2K"
 
 _comms: dict[str, BaseComm] = {}
 """Open comms by ID. They are global because widgets outlive their cells."""
@@ -130,14 +130,14 @@ class TerminalRenderer:
     def progress(self, progress: Progress) -> None:
         """Overwrite the progress line if stderr is a terminal."""
         if sys.stderr.isatty():
-            sys.stderr.write(_ERASE_LINE + format_progress_text(progress))
+            sys.stderr.write(ERASE_LINE + format_progress_text(progress))
             sys.stderr.flush()
             self._progress_visible = True
 
     def finished(self, text: str) -> None:
         """Replace a visible progress line with a summary."""
         if self._progress_visible:
-            sys.stderr.write(f"{_ERASE_LINE}{text}\n")
+            sys.stderr.write(f"{ERASE_LINE}{text}\n")
             sys.stderr.flush()
             self._progress_visible = False
 
@@ -147,7 +147,7 @@ class TerminalRenderer:
 
     def _erase_progress(self) -> None:
         if self._progress_visible:
-            sys.stderr.write(_ERASE_LINE)
+            sys.stderr.write(ERASE_LINE)
             self._progress_visible = False
 
 

@@ -9,6 +9,7 @@ from html import escape
 from typing import Any, SupportsIndex, overload
 
 from computemesh.kernel.remote.context import format_worker_name
+from computemesh.models.clusters import AllocationState, ClusterInfo
 from computemesh.security.credentials import Identity
 from computemesh.utils.formatting import ATTEMPT_COLUMNS, SCORE_COMPONENTS, format_attempt, format_size
 
@@ -43,7 +44,7 @@ class NodeOverview:
     site : str
         Site that the node belongs to.
     worker : str
-        Address of the node's Dask worker. Empty if no worker is running.
+        Address of your cluster's Dask worker on the node. Empty until the cluster needs the node.
     pools : tuple of str
         Pools that the node belongs to.
     vram : int
@@ -151,21 +152,27 @@ def _format_node_html(row: NodeOverview) -> str:
     return "<tr>" + "".join(f"<td style='text-align:left'>{text}</td>" for text in texts) + "</tr>"
 
 
-def fetch_nodes(identity: Identity) -> NodeList:
-    """Fetch the node list from the driver."""
+def fetch_nodes(identity: Identity, cluster: ClusterInfo | None = None) -> NodeList:
+    """Fetch the node list from the driver, with the workers of `cluster`."""
     from computemesh.net.api_client import DriverClient
 
-    return NodeList(map(_row_from_driver, DriverClient(identity).nodes()))
+    cluster = cluster or ClusterInfo("", identity.name)
+    return NodeList(row_from_driver(node, cluster) for node in DriverClient(identity).nodes())
 
 
-def _row_from_driver(node: Mapping[str, Any]) -> NodeOverview:
+def row_from_driver(node: Mapping[str, Any], cluster: ClusterInfo) -> NodeOverview:
+    """Convert an entry of ``mesh nodes --json``. A node is available if it has or can get a worker of `cluster`."""
     info, sample = node["info"], node.get("sample") or {}
     reasons, score = list(node.get("unschedulable_reasons") or ()), node.get("score") or {}
-    if not node.get("worker"):
-        reasons.append("has no worker yet")
+    allocation = cluster.allocations.get(info["name"])
+    if info["name"] in cluster.failed_nodes:
+        reasons.append("could not build your environment")
+    if cluster.options.pools and not set(cluster.options.pools) & set(info.get("pools") or ()):
+        reasons.append("is not in your cluster's pools")
+    is_building = allocation is not None and allocation.state is AllocationState.BUILDING
     return NodeOverview(
         name=info["name"],
-        state="; ".join(reasons) if reasons else "available",
+        state="; ".join(reasons) or ("building your environment" if is_building else "available"),
         available=not reasons,
         cores=float(info.get("cores", 1)),
         ram=int(info.get("ram", 0)),
@@ -173,7 +180,7 @@ def _row_from_driver(node: Mapping[str, Any]) -> NodeOverview:
         load=sample.get("cpu"),
         score=score.get("total"),
         site=info.get("site", ""),
-        worker=node.get("worker", ""),
+        worker=allocation.worker if allocation else "",
         pools=tuple(info.get("pools") or ()),
         vram=max((int(gpu["vram"]) for gpu in info.get("gpus") or ()), default=0),
         os=str(info.get("os", "")),

@@ -40,10 +40,10 @@ class MeshBackend(AutoBatchingMixin, ParallelBackendBase):
         return SequentialBackend, ()
 
     def effective_n_jobs(self, n_jobs: int | None) -> int:
-        """Return `n_jobs`, limited to the number of worker threads."""
+        """Return `n_jobs`, limited to the number of slots that the cluster can get."""
         if n_jobs == 0:
             raise ValueError("Invalid value n_jobs=0. Expected a positive number, or -1 to use the whole mesh.")
-        slots: int = max(1, sum(get_mesh().client.nthreads().values()))
+        slots = get_mesh().count_slots()
         if n_jobs is None or n_jobs == 1:
             return 1
         return slots if n_jobs < 0 else min(n_jobs, slots)

@@ -227,6 +227,7 @@ def execute_cell(line: str, raw: str, source: CellSource, caller: CallerContext)
             return apply_outcomes([], names, args, caller, kept={}, bound={})
         shared, packed = _serialize_inputs(args, names, compile_cell(source), items, caller)
     mesh = get_mesh()
+    mesh.update_environment()
     takes_snapshots = not isinstance(args.checkpoint, bool)
     if args.migrate or takes_snapshots:
         warn_if_cannot_migrate(mesh)

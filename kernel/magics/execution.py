@@ -80,7 +80,7 @@ class CellExecution:
             format_filename,
             options.job_variable,
         )
-        self._graph = CellGraph(self._client, cell, shared, items, options)
+        self._graph = CellGraph(self._client, cell, shared, items, options, mesh.count_slots)
         self._completed: SimpleQueue[Future[Any]] = SimpleQueue()
         self._done: dict[int, RunOutcome | BaseException] = {}
         self._subscription = ExitStack()
@@ -238,7 +238,7 @@ class CellExecution:
         except CellFailedError as failed:
             return failed.outcome
         except Exception as error:
-            return scheduler_lost_error(error, self._mesh.disconnected_at) or error
+            return scheduler_lost_error(error, self._client) or error
 
     def _show_late_output(self, index: int, outcome: RunOutcome) -> None:
         """Show output that arrives after the result. The wait is bounded, because the node may have died."""
@@ -268,7 +268,9 @@ class CellExecution:
         self._renderer.progress(self.progress())
 
     def _explain_pending(self) -> str:
-        """Ask the scheduler why the first run has not started."""
+        """Ask the driver or the scheduler why the first run has not started."""
+        if reason := self._mesh.explain_wait():
+            return reason
         try:
             response = self._mesh.call_plugin("mesh_why", key=self._graph.keys[0])
         except (OSError, ComputeMeshError, ValueError, KeyError):

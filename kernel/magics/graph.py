@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import uuid
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from itertools import accumulate
@@ -18,7 +18,7 @@ import dask
 from dask.typing import Key
 from distributed import Client, Future
 
-from computemesh.kernel.client.connection import current_job_label, use_job_label
+from computemesh.kernel.client.dask_client import current_job_label, use_job_label
 from computemesh.kernel.client.futures import as_mesh_future
 from computemesh.kernel.remote.cell import CellSpec, get_outcome, load_kept_value, run_and_keep, run_cell, run_chunk
 from computemesh.kernel.remote.source import VALUE_KEY
@@ -73,8 +73,15 @@ class CellGraph:
     """The Dask tasks of one cell. A task executes one run or a chunk of runs."""
 
     def __init__(
-        self, client: Client, cell: CellSpec, shared: Packed, items: Sequence[RunInput], options: CellOptions
+        self,
+        client: Client,
+        cell: CellSpec,
+        shared: Packed,
+        items: Sequence[RunInput],
+        options: CellOptions,
+        count_slots: Callable[[], int],
     ) -> None:
+        self._count_slots = count_slots
         self._client, self._cell, self._shared = client, cell, shared
         self._items, self._options = items, options
         # Dask groups tasks by the text before the first hyphen, so auxiliary tasks insert their suffix there.
@@ -100,7 +107,7 @@ class CellGraph:
             if several and len(self._shared.data) > MIN_SHARED_SIZE:
                 self._data = submit_shared(self._client, self._shared.data, self._prefix.replace("-", "_names-", 1))
             if self._can_chunk():
-                sizes = chunk_sizes(len(self._items), max(1, sum(self._client.nthreads().values())))
+                sizes = chunk_sizes(len(self._items), self._count_slots())
                 if sizes[0] > 1:
                     self.keys = [""] * len(self._items)
                     return self._submit_chunks(range(len(self._items)), sizes)

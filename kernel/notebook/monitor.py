@@ -324,7 +324,7 @@ class NotebookMonitor:
                 future.cancel()
                 raise
             except CancelledError as error:
-                connection_error = scheduler_lost_error(error, self._mesh.disconnected_at)
+                connection_error = scheduler_lost_error(error, client)
                 if connection_error is None and self._checkpoint is not None:
                     # The only scattered copy of the state was lost with its node. Resubmit with the local copy.
                     raise NotebookNodeLostError from None

@@ -19,14 +19,11 @@ from typing import TYPE_CHECKING, Any
 from nbclient import NotebookClient
 from nbclient.exceptions import CellExecutionError
 
-from computemesh.exceptions import RequestRejectedError
-from computemesh.kernel.client.renewal import CertificateRenewer
 from computemesh.kernel.notebook.job import DENIED, NotebookJob, NotebookOutcome, fetched_marker, write_inputs
 from computemesh.kernel.notebook.provisioner import ForkProvisioner
 from computemesh.kernel.remote.context import InterruptScope, in_own_process, node_name
+from computemesh.runtime.cluster import secede_task
 from computemesh.runtime.output import current_emitter
-from computemesh.security.credentials import HOME_VARIABLE
-from computemesh.security.delegation import delegated_identity, in_task, request_delegated_identity
 
 if TYPE_CHECKING:
     from nbformat import NotebookNode
@@ -49,13 +46,12 @@ SETUP_MAGICS = ("load_ext", "matplotlib", "config", "autoreload", "aimport", "en
 class _ReportingClient(NotebookClient):
     """Notebook client that reports each cell and saves the kernel state between cells."""
 
-    def __init__(self, job: NotebookJob, directory: Path, environment: dict[str, str], **options: Any) -> None:
+    def __init__(self, job: NotebookJob, directory: Path, **options: Any) -> None:
         import nbformat
 
         super().__init__(nbformat.reads(job.notebook, as_version=4), raise_on_iopub_timeout=True, **options)
         self._job = job
         self._emit = current_emitter()
-        self._environment = environment
         self._states = _StateFiles(directory, job.max_state_size)
         self.sent = 0
 
@@ -68,7 +64,7 @@ class _ReportingClient(NotebookClient):
         """Restore `state` if given, then execute cells up to the first failure."""
         self.reset_execution_trackers()
         self._prepare_kernel()
-        with self.setup_kernel(env=self._environment):
+        with self.setup_kernel(env=dict(os.environ)):
             if self._job.max_state_size:
                 self._call_in_kernel("preload()")
             if state is not None:
@@ -210,6 +206,7 @@ def execute(job: NotebookJob, state: bytes | None, files: bytes) -> NotebookOutc
     is recorded in the outputs.
     """
     node = node_name()
+    secede_task()  # The notebook can submit tasks, but its kernel is another process and cannot free this slot.
     scope = InterruptScope(job.submission_id)
     with (
         tempfile.TemporaryDirectory(prefix="computemesh-notebook-") as directory,
@@ -219,7 +216,6 @@ def execute(job: NotebookJob, state: bytes | None, files: bytes) -> NotebookOutc
         client = _ReportingClient(
             job,
             Path(state_directory),
-            _kernel_environment(Path(state_directory)),
             kernel_name=_resolve_kernel_name(job.kernel_name),
             resources={"metadata": {"path": directory}},
             # Skip the graceful shutdown, so that an interrupted notebook cannot leak its kernel.
@@ -242,24 +238,6 @@ def execute(job: NotebookJob, state: bytes | None, files: bytes) -> NotebookOutc
     import nbformat
 
     return NotebookOutcome(nbformat.writes(client.nb), node, client.sent, interrupted)
-
-
-def _kernel_environment(directory: Path) -> dict[str, str]:
-    """Return an environment in which the kernel connects to the mesh as the submitting user.
-
-    If delegation is denied, the kernel gets no credentials. It must never use those of the node's owner.
-    """
-    if not in_task():
-        return dict(os.environ)
-    home = directory
-    try:
-        identity = delegated_identity()
-    except RequestRejectedError as error:
-        logger.warning("The notebook will not be able to submit tasks: %s", error)
-    else:
-        home = identity.directory.parent
-        CertificateRenewer(identity, request_delegated_identity).start()
-    return {**os.environ, HOME_VARIABLE: str(home)}
 
 
 def _wait_for_permit(permit: Path) -> None:

@@ -1,0 +1,186 @@
+"""The Dask client that mesh connections use, and the job labels that it sends with graphs."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+import warnings
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from typing import Any
+
+from distributed import Client
+from distributed.client import SourceCode
+
+from computemesh.exceptions import ClusterStartError
+from computemesh.kernel.client import dask_compat
+from computemesh.kernel.client.dashboard import client_html, dashboard_url
+from computemesh.kernel.client.session import ClusterSession
+from computemesh.kernel.remote.context import get_shell
+from computemesh.kernel.serialization.modules import wrap_graph
+from computemesh.models.jobs import CELL_FILENAME_PREFIX
+from computemesh.security.dask_tls import ClusterSecurity
+from computemesh.utils.formatting import format_count
+
+RECONNECT_TIMEOUT = 30.0
+"""Seconds to wait for a restarting scheduler."""
+SCHEDULER_TIMEOUT = 10.0
+"""Minimum seconds to wait for a scheduler that the driver reports as running."""
+STOP_POLL_INTERVAL = 1.0
+"""Seconds between checks whether the cluster of a disconnected client was stopped."""
+MAX_TITLE_LENGTH = 120
+
+JobLabel = tuple[SourceCode, ...]
+"""A job's ID and dashboard title, encoded as the source code that Dask sends with a graph. Empty outside notebooks."""
+
+_job_label: ContextVar[JobLabel | None] = ContextVar("job_label", default=None)
+
+
+def current_job_label() -> JobLabel:
+    """Return the label set by `use_job_label`, or else the number and first line of the running cell."""
+    if (label := _job_label.get()) is not None:
+        return label
+    shell = get_shell()
+    # IPython stores the source of the running cell here. Dask reads the same attribute.
+    text = str(getattr(getattr(shell, "history_manager", None), "_i00", ""))
+    title = text.lstrip()[:MAX_TITLE_LENGTH].partition("\n")[0].rstrip()
+    return make_job_label(shell.execution_count, title) if shell and title else ()
+
+
+def make_job_label(cell_id: object, title: str) -> JobLabel:
+    """Create a label from a cell's execution count or the ID of a notebook run."""
+    return (SourceCode(title[:MAX_TITLE_LENGTH], 0, 0, f"{CELL_FILENAME_PREFIX}{cell_id}"),)
+
+
+@contextmanager
+def use_job_label(label: JobLabel) -> Iterator[None]:
+    """Label the graphs submitted in this block. A background thread needs this while other cells run."""
+    token = _job_label.set(label)
+    try:
+        yield
+    finally:
+        _job_label.reset(token)
+
+
+class MeshClient(Client):
+    """A Dask client that labels jobs, pickles local modules by value and records when it was disconnected.
+
+    With a `session`, it also installs added packages before it submits a graph, and explains long waits.
+    """
+
+    disconnected_at: float | None = None
+
+    def __init__(self, *args: Any, session: ClusterSession | None = None, **kwargs: Any) -> None:
+        self._session = session
+        self._stopped = False
+        super().__init__(*args, **kwargs)  # type: ignore[no-untyped-call]
+        # The first connection should fail fast, but a restarting scheduler needs more time.
+        dask_compat.set_reconnect_timeout(self, RECONNECT_TIMEOUT)
+
+    @property
+    def dashboard_link(self) -> str | None:
+        """Link to the dashboard.
+
+        Returns
+        -------
+        str or None
+            On a mesh, a new link that signs one browser in as you, once and within ten minutes. On another Dask
+            cluster, the link to Dask's dashboard. None if there is no dashboard, and inside a task.
+
+        Raises
+        ------
+        DriverError
+            If the driver is unreachable or rejects your certificate.
+
+        Examples
+        --------
+        >>> webbrowser.open(mesh.connect().client.dashboard_link)  # doctest: +SKIP
+        """
+        if self._session is not None:
+            return self._session.driver.sign_in_url()
+        link: str | None = None
+        with suppress(KeyError):
+            link = super().dashboard_link
+        return link
+
+    def restart(self, *args: Any, **kwargs: Any) -> Any:
+        """Restart all workers and discard all tasks, like `distributed.Client.restart`.
+
+        This affects every kernel that shares the cluster. If other clients are connected, a warning says so.
+        """
+        if self._session is not None and (others := self._session.try_refresh().clients - 1) > 0:
+            warnings.warn(
+                f"Cluster {self._session.info.id} has {format_count(others, 'other client')}. The restart also "
+                "discards their tasks and results. To work independently, use `mesh.MeshCluster` with a new name.",
+                stacklevel=2,
+            )
+        return super().restart(*args, **kwargs)
+
+    def shutdown(self) -> Any:
+        """Stop the cluster and close this client. This affects every kernel that shares the cluster."""
+        if not hasattr(self.cluster, "shutdown"):
+            return super().shutdown()  # type: ignore[no-untyped-call]
+        return self.cluster.shutdown()
+
+    def get_stopped_cluster(self) -> str:
+        """Return the ID of this client's cluster if it was stopped, or else an empty string. This asks the driver."""
+        if self._session is None:
+            return ""
+        cluster: str = self.security.cluster
+        self._stopped = self._stopped or self._session.is_stopped(cluster)
+        return cluster if self._stopped else ""
+
+    def sync(self, func: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Run a coroutine function on the client's event loop, and explain a long wait of the main thread."""
+        if self._session is None or threading.current_thread() is not threading.main_thread():
+            return super().sync(func, *args, **kwargs)  # type: ignore[no-untyped-call]
+        with self._session.waiting():
+            return super().sync(func, *args, **kwargs)  # type: ignore[no-untyped-call]
+
+    def _repr_html_(self) -> str:
+        if self._session is None:
+            return str(super()._repr_html_())  # type: ignore[no-untyped-call]
+        identity = self._session.identity
+        info = self.scheduler_info() if self.status == "running" else {}
+        return client_html(identity.name, self.security.cluster, self.status, dashboard_url(identity), info)
+
+    def _graph_to_futures(self, expr: Any, *args: Any, **kwargs: Any) -> Any:
+        if self._session is not None and not self.asynchronous:  # An installation would block the event loop.
+            self._session.update_environment()
+        return super()._graph_to_futures(wrap_graph(expr), *args, **kwargs)  # type: ignore[no-untyped-call]
+
+    @staticmethod
+    def _get_computation_code(stacklevel: int | None = None, nframes: int = 1) -> tuple[SourceCode, ...]:
+        """Add the job label to each graph. Dask passes `stacklevel` only for performance reports."""
+        if stacklevel is not None:
+            return Client._get_computation_code(stacklevel + 1, nframes)
+        return (*current_job_label(), *Client._get_computation_code(None, nframes))
+
+    async def _reconnect(self) -> None:
+        self.disconnected_at = time.time()
+        if self._session is not None:
+            self._stop_watcher = asyncio.create_task(self._close_if_stopped())
+        # Bypass Dask's decorator, which logs a traceback whenever a new client cancels this attempt.
+        await getattr(Client._reconnect, "__wrapped__", Client._reconnect)(self)
+
+    async def _close_if_stopped(self) -> None:
+        """End the attempt to reconnect if the scheduler will not return."""
+        while self.status == "connecting":
+            if await asyncio.to_thread(self.get_stopped_cluster) and self.status == "connecting":
+                await self._close(fast=True)
+                return
+            await asyncio.sleep(STOP_POLL_INTERVAL)
+
+
+def connect_to_cluster(security: ClusterSecurity, session: ClusterSession | None = None, **kwargs: Any) -> MeshClient:
+    """Connect to the scheduler of a running cluster. Raise `ClusterStartError` if it does not respond."""
+    address, timeout = security.scheduler_address, max(SCHEDULER_TIMEOUT, session.timeout if session else 0.0)
+    try:
+        return MeshClient(address, session=session, security=security, timeout=timeout, **kwargs)
+    except OSError as error:
+        raise ClusterStartError(
+            f"The scheduler of cluster {security.cluster} at {address} did not respond within {timeout:g} s ({error}). "
+            "Check whether a firewall blocks the port."
+        ) from None
