@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Callable, Iterator
+from itertools import islice
 from operator import attrgetter
 
 from computemesh.driver.allocation.ledger import Cluster, Group, Ledger, User, count_fitting
@@ -299,7 +300,7 @@ class FairShare:
         ledger.grant(other, node, -moving)
         targets = other.candidates & outside
         free = targets & ledger.available
-        for _, target in zip(range(_MIN_SEARCH_BUDGET), iterate(free & other.cluster.workers, free, targets)):
+        for target in islice(iterate(free & other.cluster.workers, free, targets), _MIN_SEARCH_BUDGET):
             if not other.candidates & ledger.index.bits[target]:
                 continue
             for own in offered:

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from dask.utils import format_bytes
-
 from computemesh.driver.allocation.ledger import GPU_UNITS, Cluster, Group, Ledger
+from computemesh.utils.formatting import format_count, format_size
 
 _NAMED_USERS = 3
 
@@ -29,12 +28,14 @@ def _explain_group(ledger: Ledger, group: Group, holders: list[Cluster]) -> str:
     if not cluster.allowed:
         return "Every available node excludes you, is outside the cluster's pools, or failed to build its environment."
     if not group.eligible:
-        return f"No available node meets the requirements of {_count(group.pending, 'task')} ({_describe(group)} each)."
+        return (
+            f"No available node meets the requirements of {format_count(group.pending, 'task')} ({_describe(group)})."
+        )
     quota = user.quota
     limits = (
-        _count(quota.max_slots or 0, "slot"),
-        f"{format_bytes(quota.max_memory or 0)} of memory",
-        _count(quota.max_gpus or 0, "GPU"),
+        format_count(quota.max_slots or 0, "slot"),
+        f"{format_size(quota.max_memory or 0)} of memory",
+        format_count(quota.max_gpus or 0, "GPU"),
     )
     for needed, remaining, limit in zip(group.size, user.remaining, limits, strict=True):
         if needed > remaining:
@@ -51,23 +52,21 @@ def _explain_group(ledger: Ledger, group: Group, holders: list[Cluster]) -> str:
         name = "your other clusters" if holder.user is user else holder.user.name
         slots = holder.user.used[0] - (cluster.slots if holder.user is user else 0)
         priority = f", priority {holder.priority}" if holder.priority != cluster.priority else ""
-        ahead[holder.user.name] = f"{name} ({_count(slots, 'slot')}, weight {holder.user.quota.weight:g}{priority})"
+        ahead[holder.user.name] = (
+            f"{name} ({format_count(slots, 'slot')}, weight {holder.user.quota.weight:g}{priority})"
+        )
     if ahead:
         return f"It shares the nodes with {', '.join(ahead.values())}. Your weight is {quota.weight:g}."
     if candidates != group.eligible:
-        return f"Its maximum is {_count(cluster.maximum, 'worker')}."
+        return f"Its maximum is {format_count(cluster.maximum, 'worker')}."
     return ""
 
 
 def _describe(group: Group) -> str:
     slots, memory, gpus = group.size
-    parts = [_count(slots, "slot")]
+    parts = [format_count(slots, "slot")]
     if memory:
-        parts.append(f"{format_bytes(memory)} of memory")
+        parts.append(f"{format_size(memory)} of memory")
     if gpus:
-        parts.append(_count(gpus / GPU_UNITS if gpus % GPU_UNITS else gpus // GPU_UNITS, "GPU"))
+        parts.append(f"{gpus / GPU_UNITS:g} GPU{'s' * (gpus > GPU_UNITS)}")
     return ", ".join(parts)
-
-
-def _count(number: float, noun: str) -> str:
-    return f"{number} {noun}{'' if number == 1 else 's'}"

@@ -14,9 +14,11 @@ from typing import TYPE_CHECKING, TypeVar
 
 import click
 
+from computemesh.driver.cli.clusters import clusters
 from computemesh.driver.cli.connection import connect, connect_as_admin
 from computemesh.driver.cli.drain import drain
 from computemesh.driver.cli.label import label
+from computemesh.driver.cli.quota import quota
 from computemesh.exceptions import ConfigurationError, RequestRejectedError
 from computemesh.security.certificates import Role
 from computemesh.security.credentials import Identity, home_directory
@@ -31,9 +33,10 @@ T = TypeVar("T")
 PORT = click.IntRange(1, 65535)
 MIGRATION_TIMEOUT = 920.0
 """Seconds. Longer than the driver's own timeout, so that the driver's error is shown."""
+with_cluster = click.option("--cluster", default="", metavar="ID", help="The task's cluster.  [default: search all]")
 
 
-@click.group(commands=[drain, label])
+@click.group(commands=[clusters, drain, label, quota])
 def commands() -> None:
     """Start, query and administer the driver."""
 
@@ -84,45 +87,49 @@ def _open_browser(address: str) -> None:
 
 @commands.command()
 @click.argument("key")
+@with_cluster
 @with_json
 @with_home
-def why(key: str, as_json: bool, home: Path | None) -> None:
+def why(key: str, cluster: str, as_json: bool, home: Path | None) -> None:
     """Explain where a task runs or why it is waiting.
 
     Shows the scores of the nodes that can run the task KEY, and the reasons that other nodes cannot.
     """
     from computemesh.driver.cli.tables import show_placement
 
-    _print_response(connect(home).explain_placement(key), show_placement, as_json)
+    _print_response(connect(home).explain_placement(key, cluster), show_placement, as_json)
 
 
 @commands.command()
 @click.argument("key")
+@with_cluster
 @with_json
 @with_home
-def task(key: str, as_json: bool, home: Path | None) -> None:
+def task(key: str, cluster: str, as_json: bool, home: Path | None) -> None:
     """Show all attempts of a task.
 
     Lists the node, duration, memory, CPU, outcome and time lost of each attempt. KEY is a task key or a unique prefix.
     """
     from computemesh.driver.cli.tables import show_task
 
-    _print_response(connect(home).post("/v1/task", {"key": key}), show_task, as_json)
+    _print_response(connect(home).post("/v1/task", {"key": key, "cluster": cluster}), show_task, as_json)
 
 
 @commands.command()
 @click.argument("key", metavar="TASK")
 @click.argument("node", required=False, default="")
+@with_cluster
 @with_json
 @with_home
-def migrate(key: str, node: str, as_json: bool, home: Path | None) -> None:
+def migrate(key: str, node: str, cluster: str, as_json: bool, home: Path | None) -> None:
     """Migrate a running task to another node.
 
     TASK is a task key or a unique prefix. NODE defaults to the best available node. The task must have been submitted
     with `@mesh.task(migrate=True)` or `%%mesh --migrate`. If the migration fails, the task continues on its current
     node.
     """
-    response = connect_as_admin(home).post("/v1/migrate", {"key": key, "node": node}, timeout=MIGRATION_TIMEOUT)
+    request = {"key": key, "node": node, "cluster": cluster}
+    response = connect_as_admin(home).post("/v1/migrate", request, timeout=MIGRATION_TIMEOUT)
     if as_json:
         click.echo(json.dumps(response))
     elif response["migrated"]:
@@ -148,7 +155,7 @@ def failures(count: int, as_json: bool, home: Path | None) -> None:
 @commands.command()
 @click.option("--host", help="Address to listen on.  [default: last used, or all interfaces]")
 @click.option("--port", type=PORT, help="Port of the driver.  [default: last used, or 8790]")
-@click.option("--scheduler-port", type=PORT, help="Port of the Dask scheduler.  [default: last used, or 8791]")
+@click.option("--scheduler-port", type=PORT, help="Port of all Dask schedulers.  [default: last used, or 8791]")
 @click.option(
     "--tailscale", is_flag=True, help="Listen only on the Tailscale network, under this machine's name there."
 )
@@ -167,10 +174,10 @@ def up(
     ui_port: int | None,
     home: Path | None,
 ) -> None:
-    """Start the driver and its Dask scheduler.
+    """Start the driver.
 
     Prints a command for joining the first node. The first start creates the mesh's certificate authority (CA) and an
-    administrator certificate. All connections use TLS.
+    administrator certificate. All connections use TLS. Each user's Dask cluster starts when that user connects.
 
     Press Ctrl-C to stop the driver. Nodes reconnect automatically when it starts again.
     """
@@ -230,10 +237,10 @@ def recover(names: tuple[str, ...], yes: bool, home: Path | None) -> None:
 def _print_welcome(driver: Driver, home: Path) -> None:
     from computemesh.sandbox.scheduler import ISOLATING_LAYERS
 
-    sandbox = driver.scheduler.settings.sandbox
+    sandbox = driver.clusters.sandbox
     if sandbox.layer not in ISOLATING_LAYERS:  # the layer is the kind of sandbox
         click.secho(
-            f"Warning: no sandbox hides this machine's files from the scheduler ({sandbox.reason}). Treat every user "
+            f"Warning: no sandbox hides this machine's files from the schedulers ({sandbox.reason}). Treat every user "
             "of this mesh as able to read its CA key. Before you add users, run the driver on Linux with bubblewrap "
             "and set computemesh.driver.sandbox to auto.\n",
             fg="yellow",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 import time
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
@@ -11,10 +12,13 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
+from computemesh.models.clusters import AllocationState, ClusterInfo
+from computemesh.models.quota import DEFAULT_USER
 from computemesh.utils.formatting import (
     ATTEMPT_COLUMNS,
     SCORE_COMPONENTS,
     format_attempt,
+    format_count,
     format_recovery,
     format_size,
     format_timestamp,
@@ -32,11 +36,15 @@ def _create_table(*columns: str) -> Table:
     return Table(*columns, box=None, pad_edge=False, header_style="bold")
 
 
+def _create_text(text: str, style: str = "") -> Text:
+    """Wrap text from a scheduler or worker, which runs user code."""
+    return Text("\n".join(map(escape_control_characters, text.splitlines())), style)
+
+
 def show_nodes(nodes: Iterable[Mapping[str, Any]]) -> None:
     """Print the table of ``mesh nodes``."""
-    table = _create_table(
-        "NODE", "HEALTH", "STATE", "CORES", "RAM", "GPU", "OWNER CPU", "MESH CPU", "SITE", "SCORE", "UNSCHEDULABLE"
-    )
+    columns = ("CORES", "RAM", "GPU", "OWNER CPU", "MESH CPU", "USERS", "SITE", "SCORE", "UNSCHEDULABLE")
+    table = _create_table("NODE", "HEALTH", "STATE", *columns)
     rows = list(nodes)
     for node in rows:
         info, sample = node["info"], node["sample"] or {}
@@ -51,6 +59,7 @@ def show_nodes(nodes: Iterable[Mapping[str, Any]]) -> None:
             str(len(info["gpus"]) or "-"),
             f"{max(0.0, sample.get('cpu', 0.0) - mesh_cpu):.0f} %",
             f"{mesh_cpu:.0f} %",
+            _format_slots_by_user(node["allocations"]),
             info["site"] or "-",
             f"{node['score']['total']:.2f}",
             "; ".join(node["unschedulable_reasons"]),
@@ -60,6 +69,80 @@ def show_nodes(nodes: Iterable[Mapping[str, Any]]) -> None:
         console.print("No node has joined yet. Run `mesh token create` to get a join command.")
         return
     console.print(table)
+
+
+def _format_slots_by_user(allocations: Iterable[Mapping[str, Any]]) -> str:
+    slots: Counter[str] = Counter()
+    for allocation in allocations:
+        slots[allocation["user"]] += allocation["slots"]
+    return ", ".join(f"{user} ({count})" for user, count in slots.most_common() if count) or "-"
+
+
+def _format_allocation(allocation: Mapping[str, Any]) -> str:
+    slots = f"{allocation['running']} running, {format_count(allocation['slots'], 'slot')}"
+    parts = (allocation["state"], slots, allocation["worker"], allocation["error"] or allocation["progress"])
+    return escape_control_characters(
+        f"{allocation['user']} ({allocation['cluster']}): {', '.join(filter(None, parts))}"
+    )
+
+
+def show_clusters(clusters: Sequence[ClusterInfo]) -> None:
+    """Print the table of ``mesh clusters list``, and below it each cluster's problems."""
+    console = _create_console()
+    if not clusters:
+        console.print("No cluster is running. `mesh.connect()` or a `%%mesh` cell starts one.", highlight=False)
+        return
+    table = _create_table("ID", "USER", "NAME", "PHASE", "WORKERS", "SLOTS", "DEMAND", "CLIENTS", "PYTHON", "AGE")
+    table.columns[0].no_wrap = True
+    notes: list[str] = []
+    for cluster in clusters:
+        allocations = cluster.allocations.values()
+        running = sum(allocation.state is AllocationState.RUNNING for allocation in allocations)
+        workers = running if running == len(allocations) else f"{running} of {len(allocations)}"
+        age = format_hours(max(0.0, time.time() - cluster.created_at) / 3600)
+        row = (cluster.id, cluster.user, cluster.name or "-", cluster.phase, workers, cluster.slots, cluster.demand)
+        table.add_row(
+            *(Text(escape_control_characters(str(cell))) for cell in (*row, cluster.clients, cluster.python, age))
+        )
+        nodes_by_reason: dict[str, list[str]] = {}
+        for node, reason in sorted(cluster.failed_nodes.items()):
+            nodes_by_reason.setdefault(reason, []).append(node)
+        failures = [f"Failed on {', '.join(nodes)}: {reason}" for reason, nodes in nodes_by_reason.items()]
+        texts = (cluster.error, cluster.progress, cluster.waiting_reason, *failures)
+        # Indentation keeps a multi-line reason from imitating the note of another cluster.
+        notes += (
+            f"{cluster.id}: " + "\n    ".join(map(escape_control_characters, text.splitlines()))
+            for text in texts
+            if text
+        )
+    console.print(table)
+    if notes:
+        console.print("\n" + "\n".join(notes), markup=False, highlight=False, emoji=False)
+
+
+def show_quotas(quotas: Sequence[Mapping[str, Any]]) -> None:
+    """Print the table of ``mesh quota list``."""
+    table = _create_table("USER", "WEIGHT", "SLOTS", "DEMAND", "MEMORY", "GPUS", "CLUSTERS", "MAX PRIORITY")
+    for entry in quotas:
+        is_default = entry["user"] == DEFAULT_USER
+        limits = {}
+        for name, value in entry["quota"].items():
+            formatter = {"max_memory": format_size, "weight": "{:g}".format}.get(name, str)
+            limits[name] = ("unlimited" if value is None else formatter(value)) + "*" * (name in entry["overrides"])
+        table.add_row(
+            "(default)" if is_default else entry["user"],
+            limits["weight"],
+            limits["max_slots"] if is_default else f"{entry['slots']} of {limits['max_slots']}",
+            "-" if is_default else str(entry["demand"]),
+            limits["max_memory"],
+            limits["max_gpus"],
+            limits["max_clusters"] if is_default else f"{entry['clusters']} of {limits['max_clusters']}",
+            limits["max_priority"],
+        )
+    console = _create_console()
+    console.print(table)
+    if any(entry["overrides"] for entry in quotas):
+        console.print("* set by an administrator; other values are inherited", highlight=False)
 
 
 def show_pools(pools: Iterable[Mapping[str, Any]]) -> None:
@@ -119,7 +202,7 @@ def show_node(node: Mapping[str, Any]) -> None:
         "state": f"{node['health']}, {node['harvest']}: {state}",
         "reason": node["harvest_reason"] or "-",
         "accepts": _format_allowlist(node["task_allowlist"]),
-        "worker": node["worker"] or "none",
+        "workers": "\n".join(map(_format_allocation, node["allocations"])) or "none",
         "machine": f"{info['hostname']}, {info['system'] or info['os']}, {info['architecture']}, "
         f"Python {info['python']}" + (f", in a container ({info['container']})" if info["container"] else ""),
         "resources": f"{info['cores']:g} cores ({info['cpu_model']}), "
@@ -139,7 +222,7 @@ def show_node(node: Mapping[str, Any]) -> None:
         "packages": f"{len(info['packages'] or ())} installed",
     }
     for label, text in rows.items():
-        table.add_row(Text(label, "bold"), text)
+        table.add_row(Text(label, "bold"), Text(text))
     console.print(Text(info["name"], "bold"))
     console.print(table)
     for event in node["events"]:
@@ -154,8 +237,11 @@ def _format_allowlist(allowlist: Mapping[str, Any]) -> str:
 
 def format_event(event: Mapping[str, Any]) -> str:
     """Format an event as a single line."""
-    line = f"{format_timestamp(event['time'])}  {event['kind']:<23}  {event['text']}"
-    # Nodes and the scheduler supply the text. Control characters could forge lines or control the terminal.
+    return escape_control_characters(f"{format_timestamp(event['time'])}  {event['kind']:<23}  {event['text']}")
+
+
+def escape_control_characters(line: str) -> str:
+    """Return untrusted text in a form that can neither forge lines nor control the terminal."""
     return "".join(character if character.isprintable() else repr(character)[1:-1] for character in line)
 
 
@@ -183,12 +269,12 @@ def show_failures(failures: Sequence[Mapping[str, Any]]) -> None:
     """Print failed attempts and the total time lost."""
     console = _create_console()
     if not failures:
-        console.print("No attempt has failed since the scheduler started.")
+        console.print("No attempt has failed in the running clusters.")
         return
-    table = _create_table("TIME", "TASK", "NODE", "CAUSE", "TIME LOST", "RECOVERY")
+    table = _create_table("TIME", "USER", "TASK", "NODE", "CAUSE", "TIME LOST", "RECOVERY")
     for failure in failures:
         row = failure["key"], failure["node"], failure["cause"], f"{failure['seconds']:.1f} s", format_recovery(failure)
-        table.add_row(format_timestamp(failure["time"]), *map(Text, row))
+        table.add_row(format_timestamp(failure["time"]), Text(failure["user"]), *map(_create_text, row))
     console.print(table)
     seconds = sum(failure["seconds"] for failure in failures)
     console.print(f"Failed attempts: {len(failures)}, {seconds:.1f} s of work lost.", highlight=False)
@@ -197,12 +283,12 @@ def show_failures(failures: Sequence[Mapping[str, Any]]) -> None:
 def show_task(report: Mapping[str, Any]) -> None:
     """Print the state and attempts of a task."""
     console = _create_console()
-    console.print(report["message"], markup=False, highlight=False)
+    console.print(_create_text(report["message"]))
     if not report["attempts"]:
         return
     table = _create_table(*(title.upper() for title in ATTEMPT_COLUMNS))
     for attempt in report["attempts"]:
-        table.add_row(*map(Text, format_attempt(attempt)))
+        table.add_row(*map(_create_text, format_attempt(attempt)))
     console.print(table)
     if report["time_lost"]:
         console.print(f"{report['time_lost']:.1f} s lost in total.", highlight=False)
@@ -211,17 +297,17 @@ def show_task(report: Mapping[str, Any]) -> None:
 def show_placement(explanation: Mapping[str, Any]) -> None:
     """Print the explanation of a placement."""
     console = _create_console()
-    console.print(explanation.get("message", ""), markup=False, highlight=False)
+    console.print(_create_text(explanation.get("message", "")))
     table = _create_table("NODE", "WEIGHTED", "SCORE", *(component.upper() for component in SCORE_COMPONENTS))
     chosen = (explanation.get("chosen") or {}).get("node")
     for node in explanation.get("eligible", ()):
         scores = node["scores"]
         table.add_row(
-            Text(node["node"], "green" if node["node"] == chosen else ""),
+            _create_text(node["node"], "green" if node["node"] == chosen else ""),
             f"{node['weighted_score']:.3f}",
             f"{scores.get('total', 0.0):.3f}",
             *(f"{scores[component]:.2f}" for component in SCORE_COMPONENTS),
         )
     console.print(table)
     for node in explanation.get("excluded", ()):
-        console.print(f"{node['node']}: {'; '.join(node['reasons'])}", markup=False, highlight=False)
+        console.print(_create_text(f"{node['node']}: {'; '.join(node['reasons'])}"))
