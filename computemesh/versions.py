@@ -2,47 +2,26 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from computemesh.net.api_client import Versions
 
 
-@dataclass(frozen=True, slots=True)
-class VersionMismatch:
-    """Result of a version check. `text` describes the problem and its fix, and is empty if there is none."""
+def check_versions(peer: Versions, driver: Versions) -> str:
+    """Return why a node or client cannot work with the driver and how to fix that, or an empty string.
 
-    text: str = ""
-    upgradable: bool = False
-    """Whether the agent may still connect so that the driver can upgrade it. It gets no tasks until then."""
-
-
-def check_versions(peer: Versions, driver: Versions) -> VersionMismatch:
-    """Check whether a node or client can work with the driver.
-
-    Connecting requires the same protocol, the same Python minor version and a ComputeMesh version within the allowed
-    skew (see `within_version_skew`). Running tasks also requires the same version of distributed.
+    The protocol must be the same, and the ComputeMesh version within the allowed skew (see `within_version_skew`).
+    Python and Dask may differ, because schedulers and workers run in their user's environment.
     """
-    if peer.python != driver.python:
-        return VersionMismatch(
-            f"Python {peer.python} does not match the driver's {driver.python}, so tasks cannot be deserialized. "
-            f"Use Python {driver.python}."
-        )
     if not within_version_skew(peer.computemesh, driver.computemesh):
-        return VersionMismatch(
+        return (
             f"computemesh {peer.computemesh} is incompatible with the driver's {driver.computemesh}. "
             "Reinstall with the command that `mesh token create` prints."
         )
     if peer.protocol != driver.protocol:
-        return VersionMismatch(format_protocol_mismatch(peer.protocol, driver.protocol))
-    if peer.distributed != driver.distributed:
-        return VersionMismatch(
-            f"distributed {peer.distributed} does not match the driver's {driver.distributed}. "
-            f"Install distributed=={driver.distributed}.",
-            upgradable=True,
-        )
-    return VersionMismatch()
+        return format_protocol_mismatch(peer.protocol, driver.protocol)
+    return ""
 
 
 def format_protocol_mismatch(peer: int, driver: int) -> str:

@@ -11,11 +11,12 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from computemesh.driver.accounting.usage import UsageStore
+from computemesh.driver.allocation.service import AllocationService
+from computemesh.driver.clusters.service import ClusterService
 from computemesh.driver.nodes.policy import AdminPolicy
 from computemesh.driver.nodes.processes import ProcessService
 from computemesh.driver.nodes.registry import AgentConnection, ConnectedAgents
 from computemesh.driver.nodes.service import NodeService
-from computemesh.driver.scheduler.service import SchedulerService
 from computemesh.driver.state.event_kinds import resolve_node_kind
 from computemesh.driver.state.event_log import EventLog
 from computemesh.exceptions import RequestRejectedError
@@ -30,10 +31,12 @@ from computemesh.protocol.agent import (
     Leaving,
     MigrationStatus,
     ProcessList,
+    PruneSnapshots,
     Welcome,
 )
 from computemesh.protocol.base import Message, NodeEvent
 from computemesh.protocol.codec import to_builtins
+from computemesh.protocol.scheduler import WorkerDied
 from computemesh.versions import check_versions
 
 logger = logging.getLogger(__name__)
@@ -46,14 +49,15 @@ class AgentService:
     events: EventLog
     nodes: NodeService
     connections: ConnectedAgents
-    scheduler: SchedulerService
+    clusters: ClusterService
+    allocations: AllocationService
     processes: ProcessService
     usage: UsageStore
     policy: AdminPolicy
     versions: Versions
 
-    def connect(self, name: str, hello: Hello, connection: AgentConnection) -> bool:
-        """Admit an agent. Return False if it must be upgraded before it can run a worker.
+    def connect(self, name: str, hello: Hello, connection: AgentConnection) -> None:
+        """Admit an agent.
 
         Raises
         ------
@@ -66,9 +70,8 @@ class AgentService:
         if info.name != name:
             raise RequestRejectedError(f"The certificate of {name} is not valid for node {info.name}.", 403)
         agent_versions = Versions(info.computemesh, info.distributed, info.python, hello.version)
-        mismatch = check_versions(agent_versions, self.versions)
-        if mismatch.text and not mismatch.upgradable:
-            raise RequestRejectedError(mismatch.text, 426)
+        if mismatch := check_versions(agent_versions, self.versions):
+            raise RequestRejectedError(mismatch, 426)
         _check_counter(hello.incarnation)
         runtime = self.nodes.registry.runtime(name)
         if runtime.connected and hello.incarnation < runtime.incarnation:
@@ -78,9 +81,12 @@ class AgentService:
         self.connections.add(name, connection)
         self.usage.reset_sequence(name)
         self.nodes.mark_connected(name, hello.incarnation, connection.address)
-        if mismatch.text:
-            runtime.worker, runtime.rejection_reason = "", f"{mismatch.text} Or run `mesh upgrade --node {name}`."
-        return not mismatch.text
+        self.allocations.handle_connect(name)
+
+    def flush_pending(self, name: str) -> None:
+        """Send the migration commands that were queued while an agent was disconnected."""
+        for cluster in self.clusters.list():
+            cluster.migrations.flush_pending(name)
 
     def disconnect(self, name: str, incarnation: int, connection: AgentConnection, reason: str | None) -> None:
         """Handle a closed connection. `reason` is None unless the agent announced that it is leaving."""
@@ -97,10 +103,9 @@ class AgentService:
             self.nodes.remove(name)
         self.connections.remove_from_mesh(name, "it was revoked by an administrator")
 
-    def build_welcome(self, scheduler_address: str) -> Welcome:
-        """Return the settings that an agent needs after it connects or the scheduler restarts."""
+    def build_welcome(self) -> Welcome:
+        """Return the settings that an agent needs after it connects."""
         return Welcome(
-            scheduler=scheduler_address,
             heartbeat_interval=self.nodes.heartbeat.interval,
             allowlist=self.events.state.allowlist(),  # the valid certificates
             rules=self.get_policy_rules(),
@@ -121,7 +126,7 @@ class AgentService:
             case ProcessList() | CommandAck():
                 self.processes.handle_message(name, message)
             case MigrationStatus():
-                self.scheduler.migrations.handle_agent_status(name, message)
+                self._handle_migration_status(name, message)
             case Leaving(permanent=True):
                 self._disable_wake_on_lan(name)
         return None
@@ -130,11 +135,10 @@ class AgentService:
         for sample in heartbeat.samples:
             _check_counter(sample.sequence)
         runtime = self.nodes.registry.runtime(name)
-        self.scheduler.awaiting_heartbeat.discard(name)
-        if heartbeat.worker != runtime.worker:
-            runtime.rejection_reason = ""
+        allocations, availability = runtime.allocations, (runtime.harvest, runtime.task_allowlist)
         self.nodes.registry.record_heartbeat(name, time.monotonic(), heartbeat)
         self.nodes.dirty = True
+        self.allocations.handle_heartbeat(name, allocations, availability != (runtime.harvest, runtime.task_allowlist))
         node = self.nodes.get(name)
         self.usage.add_samples(node.info, runtime.incarnation, heartbeat.sequence, heartbeat.samples, time.time())
         return HeartbeatAck(
@@ -149,9 +153,19 @@ class AgentService:
             logger.warning("Dropped an event that %s may not report: %.80r", name, event.kind)
             return
         data = event.data if kind == event.kind else {**event.data, "reported_kind": event.kind}
-        self.events.record(kind, f"{name}: {event.text}", name, **data)
-        if kind == WORKER_DIED:
-            self.scheduler.supervisor.send_worker_exit(name, data)
+        text = f"{name}: {event.text}"
+        if "cluster" not in data:
+            self.events.record(kind, text, name, **data)
+        elif (cluster := self.clusters.find(str(data["cluster"]))) is not None and name in cluster.allocations:
+            cluster.record_untrusted_event(kind, text, name, data)
+            if kind == WORKER_DIED and data.get("worker") and data.get("reason"):
+                cluster.supervisor.send(WorkerDied(node=name, address=str(data["worker"]), reason=str(data["reason"])))
+
+    def _handle_migration_status(self, name: str, status: MigrationStatus) -> None:
+        if (cluster := self.clusters.find(status.cluster)) is not None:
+            cluster.migrations.handle_agent_status(name, status)
+        elif status.phase == "inventory":  # the node holds snapshots of a stopped cluster
+            self.connections.send(name, PruneSnapshots(cluster=status.cluster, name="", keep=()))
 
     def _disable_wake_on_lan(self, name: str) -> None:
         info = self.nodes.get_enrolled(name).info

@@ -9,6 +9,7 @@ import errno
 import json
 import logging.handlers
 import os
+import shutil
 import signal
 import socket
 import tempfile
@@ -23,18 +24,19 @@ from computemesh import config
 from computemesh.driver.api.base import MAX_BODY_SIZE
 from computemesh.driver.auth.ca import open_authority
 from computemesh.driver.auth.service import AuthConfig, LocalIdentity
-from computemesh.driver.core import Driver
+from computemesh.driver.clusters.router_process import run_router, stop_previous_router
+from computemesh.driver.clusters.sandboxes import SchedulerSandboxes
+from computemesh.driver.core import Driver, SchedulerConfig
 from computemesh.driver.dashboard.endpoint import DashboardEndpoint
 from computemesh.driver.nodes.announcement import announce
 from computemesh.driver.routes import create_api_application, create_dashboard_application
-from computemesh.driver.scheduler.process import STATE_FILE, SchedulerProcess
-from computemesh.driver.scheduler.supervisor import SchedulerConfig
 from computemesh.driver.state.recovery import open_journal
 from computemesh.exceptions import ConfigurationError, DriverError
 from computemesh.net.address import format_address
 from computemesh.net.discovery import local_tailscale_address, local_tailscale_name, tailscale_status
 from computemesh.sandbox.scheduler import choose_sandbox
 from computemesh.sandbox.selection import configured_layer
+from computemesh.sandbox.users import SandboxUsers
 from computemesh.security.certificates import Role
 from computemesh.security.credentials import write_private
 from computemesh.utils.concurrency import LockHeldError, file_lock
@@ -122,33 +124,25 @@ def create_driver(listen: ListenConfig, now: datetime.datetime) -> Driver:
         local_identities=(
             LocalIdentity(directory, Role.DRIVER, address, driver_hosts),
             LocalIdentity(home / "admin", Role.ADMIN, format_address(local_host, listen.port), ["localhost"]),
-            # No real host name: browsers and Prometheus identify the driver by host name, not by role.
-            LocalIdentity(home / "scheduler", Role.SCHEDULER, address, ["scheduler.invalid"]),
         ),
     )
-    scheduler = SchedulerConfig(
-        home / "scheduler",
-        "tls://" + format_address(listen.host or "0.0.0.0", listen.scheduler_port),  # noqa: S104 - mutual TLS
-        _ensure_socket_directory(directory) / "scheduler",
-        _get_scheduler_logger(home),
-        sandbox,
-        directory / STATE_FILE,
+    sandboxes = SchedulerSandboxes(sandbox, SandboxUsers(directory / "sandbox-users.json"))
+    schedulers = SchedulerConfig(
+        host, listen.scheduler_port, _ensure_socket_directory(directory), sandboxes, _get_scheduler_logger(home)
     )
-    return Driver(directory, journal, auth, scheduler)
+    return Driver(directory, journal, auth, schedulers)
 
 
 async def serve(listen: ListenConfig, ready: Callable[[Driver], None], stop: asyncio.Event) -> None:
-    """Run a driver until `stop` is set. Call `ready` once the driver and the scheduler accept connections."""
+    """Run a driver until `stop` is set. Call `ready` once the driver accepts connections."""
     if listen.port == listen.scheduler_port:
         raise ConfigurationError(
             f"The driver and the scheduler cannot both listen on port {listen.port}. Use another --scheduler-port."
         )
     with lock_home(listen.home):
-        previous = SchedulerProcess.find(listen.home / "driver" / STATE_FILE)
-        if previous is None or not previous.running:
-            # The scheduler binds this port itself. Try it here to report a conflict clearly.
-            for sock in _bind(listen.host, listen.scheduler_port, "scheduler", "--scheduler-port"):
-                sock.close()
+        router_file = listen.home / "driver" / "router.pid"
+        await stop_previous_router(router_file)
+        scheduler_sockets = _bind(listen.host, listen.scheduler_port, "scheduler", "--scheduler-port")
         dashboard = listen.dashboard
         api_sockets = _bind(listen.host, listen.port, "driver", "--port")
         dashboard_sockets = _bind(listen.host, dashboard.port, "dashboard", "--ui-port") if dashboard else []
@@ -160,24 +154,25 @@ async def serve(listen: ListenConfig, ready: Callable[[Driver], None], stop: asy
         if dashboard is not None:
             servers.append(HTTPServer(create_dashboard_application(driver), ssl_options=dashboard.context()))
             servers[1].add_sockets(dashboard_sockets)
-        await driver.start()
+        sockets = driver.clusters.context.sockets
+        router = asyncio.create_task(run_router(scheduler_sockets, sockets, router_file))
         try:
+            await driver.start()
             # The pin is the fingerprint of the CA's public key.
             async with _announce_if_enabled(listen, driver.auth.settings.authority.pin):
-                started = asyncio.create_task(driver.scheduler.supervisor.started.wait())
-                stopped = asyncio.create_task(stop.wait())
-                await asyncio.wait({started, stopped}, return_when=asyncio.FIRST_COMPLETED)
-                if not stop.is_set():
-                    save_listen_config(listen)
-                    ready(driver)
-                await stopped
-                started.cancel()
+                save_listen_config(listen)
+                ready(driver)
+                await stop.wait()
         finally:
             for server in servers:
                 server.stop()
                 await server.close_all_connections()
             await driver.stop()
-            driver.scheduler.settings.socket.parent.rmdir()
+            router.cancel()
+            await asyncio.wait({router})
+            for sock in scheduler_sockets:
+                sock.close()
+            shutil.rmtree(sockets, ignore_errors=True)
 
 
 def run(listen: ListenConfig, ready: Callable[[Driver], None]) -> None:
@@ -226,7 +221,7 @@ def _bind(host: str, port: int, component: str, option: str) -> list[socket.sock
 
 
 def _ensure_socket_directory(directory: Path) -> Path:
-    """Return the directory for the scheduler's Unix sockets.
+    """Return the directory for the schedulers' Unix sockets.
 
     It is a temporary directory, because socket paths are limited to about 100 bytes. A symlink in `directory` lets the
     next driver find a scheduler that outlived this driver.
@@ -251,7 +246,7 @@ def _create_log_handler(home: Path, name: str) -> logging.Handler:
 
 
 def _get_scheduler_logger(home: Path) -> logging.Logger:
-    """Return the logger that copies the scheduler's output to ``scheduler.log``."""
+    """Return the logger that copies the schedulers' output to ``scheduler.log``."""
     logger = logging.getLogger("computemesh.scheduler_log")
     logger.propagate = False
     if not logger.handlers:

@@ -6,27 +6,31 @@ import asyncio
 import logging
 import time
 from collections.abc import Callable
+from dataclasses import dataclass
 from pathlib import Path
 
 from computemesh import config
 from computemesh.driver.accounting.savings import parse_prices
 from computemesh.driver.accounting.usage import UsageStore
 from computemesh.driver.agents import AgentService
+from computemesh.driver.allocation.service import AllocationService
 from computemesh.driver.auth.service import AuthConfig, AuthService
+from computemesh.driver.clusters.cluster import ClusterContext
+from computemesh.driver.clusters.sandboxes import SchedulerSandboxes
+from computemesh.driver.clusters.service import ClusterService
 from computemesh.driver.dashboard.feed import Feed
 from computemesh.driver.dashboard.topics import TopicBuilder
 from computemesh.driver.deploy.installer import InstallerService
 from computemesh.driver.deploy.rolling_upgrade import UpgradeService
+from computemesh.driver.environments.wheels import WheelStore
 from computemesh.driver.nodes.policy import AdminPolicy
 from computemesh.driver.nodes.processes import ProcessService
 from computemesh.driver.nodes.registry import ConnectedAgents
 from computemesh.driver.nodes.service import HEALTH_CHECK_INTERVAL, NodeService
-from computemesh.driver.nodes.wake_on_lan import WakeOnLan
-from computemesh.driver.nodes.workers import WorkerTracker
-from computemesh.driver.scheduler.service import SchedulerService
-from computemesh.driver.scheduler.supervisor import SchedulerConfig
+from computemesh.driver.nodes.wake_on_lan import Demand, WakeOnLan, parse_demand
 from computemesh.driver.state.event_log import EventLog
 from computemesh.driver.state.sqlite import Journal
+from computemesh.environments.builder import EnvironmentBuilder, default_directory
 from computemesh.net.api_client import local_versions
 from computemesh.security.credentials import load_identity
 
@@ -35,10 +39,21 @@ logger = logging.getLogger(__name__)
 MAINTENANCE_INTERVAL = 3600.0
 
 
+@dataclass(frozen=True)
+class SchedulerConfig:
+    """The settings of all schedulers. See `ClusterContext` for the fields."""
+
+    host: str
+    port: int
+    sockets: Path
+    sandboxes: SchedulerSandboxes
+    log: logging.Logger
+
+
 class Driver:
     """The services of one control plane, with their files in `directory`. `routes` exposes them over HTTPS."""
 
-    def __init__(self, directory: Path, journal: Journal, auth: AuthConfig, scheduler: SchedulerConfig) -> None:
+    def __init__(self, directory: Path, journal: Journal, auth: AuthConfig, schedulers: SchedulerConfig) -> None:
         self.versions = local_versions()
         self.events = events = EventLog(journal)
         self.auth = AuthService(auth, events)
@@ -51,32 +66,61 @@ class Driver:
 
         connections = ConnectedAgents()
         self.nodes = nodes = NodeService(events)
-        self.workers = WorkerTracker(self.identity, events, nodes)
         self.processes = ProcessService(connections.send)
         self.policy = AdminPolicy(directory / "policy.toml", events.record)
-        self.scheduler = SchedulerService(scheduler, events, self.auth, nodes, self.workers, connections)
-        self.agents = AgentService(
-            events, nodes, connections, self.scheduler, self.processes, self.usage, self.policy, self.versions
+        self.wheels = WheelStore(directory / "wheels")
+        context = ClusterContext(
+            directory=directory / "clusters",
+            sockets=schedulers.sockets,
+            host=schedulers.host,
+            port=schedulers.port,
+            sandboxes=schedulers.sandboxes,
+            builder=EnvironmentBuilder(default_directory(directory), schedulers.sandboxes.run_build, self.wheels.fetch),
+            log=schedulers.log,
+            events=events,
+            nodes=nodes,
+            connections=connections,
         )
-        self.wake_on_lan = WakeOnLan(nodes.get_all, connections.send, self.scheduler.request, events.record)
+        self.clusters = ClusterService(context, self.wheels)
+        self.allocations = AllocationService(self.clusters)
+        self.agents = AgentService(
+            events,
+            nodes,
+            connections,
+            self.clusters,
+            self.allocations,
+            self.processes,
+            self.usage,
+            self.policy,
+            self.versions,
+        )
+        self.wake_on_lan = WakeOnLan(
+            nodes.get_all,
+            connections.send,
+            lambda name: nodes.registry.runtime(name).address,
+            self._fetch_demand,
+            events.record,
+        )
 
         # Each installation makes two requests: one for the script and one for the wheel.
         self.installer = InstallerService(self.identity, auth.authority.pin, 2 * auth.enrollments_per_minute)
-        self.upgrades = UpgradeService(events, nodes, connections, self.scheduler, self.installer)
-        topics = TopicBuilder(events, nodes, self.scheduler, self.processes, self.usage, self.prices)
-        self.feed = Feed(lambda: nodes.cached, nodes.limits, self.scheduler.request, topics.build)
+        self.upgrades = UpgradeService(events, nodes, connections, self.allocations, self.installer)
+        self.topics = TopicBuilder(events, nodes, self.clusters, self.processes, self.usage, self.prices)
+        self.feed = Feed(lambda: nodes.cached, nodes.limits, self.topics.workload.count_tasks, self.topics.build)
         self._tasks: list[asyncio.Task[None]] = []
 
     async def start(self) -> None:
-        """Start the scheduler process and the background tasks."""
+        """Restore the clusters of a crashed driver, and start the background tasks."""
         # The term is a number that increases with each driver start.
         text = f"The driver started, version {self.versions.computemesh}, start number {self.events.term}"
         self.events.record("driver-started", text)
         self.policy.reload()
-        logger.info("Scheduler sandbox: %s", self.scheduler.settings.sandbox)
-        await self.scheduler.supervisor.start()
+        logger.info("Scheduler sandbox: %s", self.clusters.sandbox)
+        await self.clusters.restore()
         coroutines = (
-            _repeat(HEALTH_CHECK_INTERVAL, self.nodes.check_health, self.scheduler.sync_nodes),
+            _repeat(HEALTH_CHECK_INTERVAL, self.nodes.check_health),
+            self.clusters.run(),
+            self.allocations.run(),
             _repeat(HEALTH_CHECK_INTERVAL, self.usage.flush, self.policy.reload, self.events.snapshot_if_due),
             _repeat(MAINTENANCE_INTERVAL, self._prune_usage, self.events.compact, self.auth.renew_local_identities),
             self.nodes.sites.poll_tags(),
@@ -85,16 +129,19 @@ class Driver:
         self._tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
 
     async def stop(self) -> None:
-        """Stop the background tasks and the scheduler, then close the databases."""
+        """Stop the background tasks and the clusters, then close the databases."""
         for task in self._tasks:
             task.cancel()
         self.feed.stop()
         self.upgrades.stop()
-        self.workers.stop()
-        await self.scheduler.supervisor.stop()
+        await self.clusters.stop_all()
         self.events.record("driver-stopped", "The driver was stopped")
         self.events.close()
         self.usage.close()
+
+    async def _fetch_demand(self) -> list[Demand]:
+        responses = await self.clusters.request_all("demand")
+        return [demand for cluster, response in responses for demand in parse_demand(cluster.user, response)]
 
     def _prune_usage(self) -> None:
         self.usage.prune(time.time() - self._usage_retention)

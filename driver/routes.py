@@ -7,10 +7,18 @@ from typing import Any
 
 from tornado import web
 
-from computemesh.dashboard.bokeh_proxy import PLOT_PAGE_ROUTE, PLOT_SOCKET_ROUTE
+from computemesh.dashboard.bokeh_proxy import PLOT_LIST_ROUTE, PLOT_PAGE_ROUTE, PLOT_SOCKET_ROUTE
 from computemesh.driver.api.base import MAX_BODY_SIZE, ApiHandler, NotFoundHandler
 from computemesh.driver.api.certificates import EnrollHandler, OutdatedEnrollHandler, RenewHandler, RevokeHandler
+from computemesh.driver.api.clusters import (
+    ClusterCredentialsHandler,
+    ClusterHandler,
+    ClusterLogsHandler,
+    ClusterOptionsHandler,
+    ClustersHandler,
+)
 from computemesh.driver.api.events import EventsHandler
+from computemesh.driver.api.feed import FeedSocket
 from computemesh.driver.api.install import InstallScriptHandler, UpgradeHandler, WheelHandler
 from computemesh.driver.api.metrics import MetricsHandler
 from computemesh.driver.api.nodes import (
@@ -21,22 +29,24 @@ from computemesh.driver.api.nodes import (
     OwnerActionHandler,
     PoolsHandler,
 )
-from computemesh.driver.api.plots import DaskPlotHandler, DaskPlotSocket
+from computemesh.driver.api.plots import DaskPlotHandler, DaskPlotSocket, DriverPlotTickets, PlotListHandler
+from computemesh.driver.api.quotas import QuotasHandler
 from computemesh.driver.api.savings import SavingsHandler
 from computemesh.driver.api.status import ClusterSummaryHandler, StatusHandler, ThroughputHandler
 from computemesh.driver.api.tasks import (
     MigrateHandler,
+    StopClusterHandler,
     TaskActionHandler,
     TaskDetailsHandler,
     TaskHistoryHandler,
     TaskQueryHandler,
 )
 from computemesh.driver.api.tokens import TokenHandler, TokensHandler
-from computemesh.driver.api.websockets import AgentSocket, FeedSocket
+from computemesh.driver.api.websockets import AgentSocket
 from computemesh.driver.core import Driver
 from computemesh.driver.dashboard.endpoint import DashboardEndpoint, LoginLinkHandler
 from computemesh.driver.dashboard.page import page_routes
-from computemesh.protocol.dashboard import DETAIL_KINDS, NODE_ACTIONS, OWNER_ACTIONS, TASK_ACTIONS
+from computemesh.protocol.dashboard import DETAIL_KINDS, NODE_ACTIONS, OWNER_ACTIONS, STOP_CLUSTER, TASK_ACTIONS
 
 logger = logging.getLogger(__name__)
 
@@ -45,28 +55,35 @@ Route = tuple[str, type[ApiHandler], dict[str, Any]]
 
 def create_api_application(driver: Driver, endpoint: DashboardEndpoint | None) -> web.Application:
     """Return the application for the driver's main port: the API and the dashboard."""
-    events, nodes, scheduler = driver.events, driver.nodes, driver.scheduler
+    events, nodes, clusters = driver.events, driver.nodes, {"clusters": driver.clusters}
     routes: list[Route] = [
         (r"/v1/enroll", EnrollHandler, {}),
         (r"/v1/enrol", OutdatedEnrollHandler, {}),
         (r"/v1/renew", RenewHandler, {}),
-        (r"/v1/revoke", RevokeHandler, {"agents": driver.agents}),
+        (r"/v1/revoke", RevokeHandler, {"agents": driver.agents, **clusters}),
         (r"/v1/tokens", TokensHandler, {"installer": driver.installer}),
         (r"/v1/tokens/([^/]+)", TokenHandler, {}),
         (r"/v1/browser", LoginLinkHandler, {"events": events, "endpoint": endpoint}),
-        (r"/v1/status", StatusHandler, {"events": events, "scheduler": scheduler, "versions": driver.versions}),
-        (r"/v1/summary", ClusterSummaryHandler, {"nodes": nodes, "scheduler": scheduler}),
+        (r"/v1/status", StatusHandler, {"versions": driver.versions, **clusters}),
+        (r"/v1/summary", ClusterSummaryHandler, {"nodes": nodes, "workload": driver.topics.workload}),
         (r"/v1/throughput", ThroughputHandler, {}),
-        (r"/v1/agent", AgentSocket, {"events": events, "agents": driver.agents, "scheduler": scheduler}),
-        (r"/v1/nodes", NodesHandler, {"nodes": nodes}),
-        (r"/v1/nodes/([^/]+)", NodeHandler, {"nodes": nodes, "events": events}),
+        (r"/v1/agent", AgentSocket, {"events": events, "agents": driver.agents}),
+        (r"/v1/nodes", NodesHandler, {"nodes": nodes, "allocations": driver.allocations}),
+        (r"/v1/nodes/([^/]+)", NodeHandler, {"nodes": nodes, "events": events, "allocations": driver.allocations}),
+        (r"/v1/clusters", ClustersHandler, clusters),
+        (r"/v1/clusters/([^/]+)", ClusterHandler, clusters),
+        (r"/v1/clusters/([^/]+)/credentials", ClusterCredentialsHandler, clusters),
+        (r"/v1/clusters/([^/]+)/logs", ClusterLogsHandler, clusters),
+        (r"/v1/clusters/([^/]+)/options", ClusterOptionsHandler, clusters),
         (r"/v1/pools", PoolsHandler, {"nodes": nodes}),
-        (r"/v1/(why|task)", TaskQueryHandler, {"scheduler": scheduler}),
-        (r"/v1/(placements|failures)", TaskHistoryHandler, {"scheduler": scheduler}),
+        (r"/v1/(why|task)", TaskQueryHandler, {"clusters": driver.clusters}),
+        (r"/v1/(placements|failures)", TaskHistoryHandler, {"clusters": driver.clusters}),
+        (r"/v1/quotas", QuotasHandler, {"events": events, "clusters": driver.clusters}),
+        (r"/v1/quotas/([^/]+)", QuotasHandler, {"events": events, "clusters": driver.clusters}),
         (r"/v1/events", EventsHandler, {"events": events}),
         (r"/v1/savings", SavingsHandler, {"usage": driver.usage, "prices": driver.prices}),
         (r"/v1/upgrade", UpgradeHandler, {"upgrades": driver.upgrades}),
-        (r"/metrics", MetricsHandler, {"nodes": nodes, "scheduler": scheduler, "usage": driver.usage}),
+        (r"/metrics", MetricsHandler, {"nodes": nodes, "clusters": driver.clusters, "usage": driver.usage}),
         (r"/install.sh", InstallScriptHandler, {"installer": driver.installer}),
         (r"/install/([\w.-]+)", WheelHandler, {"installer": driver.installer}),
         *_build_shared_routes(driver, "/v1", "/v1"),
@@ -94,19 +111,22 @@ def _build_browser_routes(driver: Driver) -> list[Route]:
 def _build_shared_routes(driver: Driver, root: str, api_root: str) -> list[Route]:
     """Return the routes that are available both with a client certificate and with a browser session."""
     events, nodes = {"events": driver.events}, {"nodes": driver.nodes}
-    scheduler, processes = {"scheduler": driver.scheduler}, {"processes": driver.processes}
-    wake_on_lan = {"wake_on_lan": driver.wake_on_lan}
+    clusters, processes = {"clusters": driver.clusters}, {"processes": driver.processes}
+    node_actions = {"wake_on_lan": driver.wake_on_lan, "allocations": driver.allocations}
+    plots = clusters | {"tickets": DriverPlotTickets()}
     return [
         (rf"{root}/feed", FeedSocket, {"feed": driver.feed, **events}),
-        (rf"{root}/{PLOT_PAGE_ROUTE}", DaskPlotHandler, scheduler),
-        (rf"{root}/{PLOT_SOCKET_ROUTE}", DaskPlotSocket, scheduler | events),
-        (rf"{api_root}/nodes/([^/]+)/({'|'.join(NODE_ACTIONS)})", NodeActionHandler, nodes | scheduler | wake_on_lan),
+        (rf"{root}/{PLOT_LIST_ROUTE}", PlotListHandler, plots),
+        (rf"{root}/{PLOT_PAGE_ROUTE}", DaskPlotHandler, plots),
+        (rf"{root}/{PLOT_SOCKET_ROUTE}", DaskPlotSocket, plots | events),
+        (rf"{api_root}/nodes/([^/]+)/({'|'.join(NODE_ACTIONS)})", NodeActionHandler, nodes | node_actions),
         (rf"{api_root}/nodes/([^/]+)/({'|'.join(OWNER_ACTIONS)})", OwnerActionHandler, nodes | events | processes),
         # The first matching route is used.
-        (rf"{api_root}/migrate", MigrateHandler, scheduler | events),
-        (rf"{api_root}/({'|'.join(TASK_ACTIONS)})", TaskActionHandler, scheduler | events | processes),
+        (rf"{api_root}/migrate", MigrateHandler, clusters | events),
+        (rf"{api_root}/{STOP_CLUSTER}", StopClusterHandler, clusters),
+        (rf"{api_root}/({'|'.join(TASK_ACTIONS)})", TaskActionHandler, clusters | events | processes),
         (rf"{api_root}/details/node", NodeDetailsHandler, nodes),
-        (rf"{api_root}/details/({'|'.join(DETAIL_KINDS)})", TaskDetailsHandler, scheduler | processes),
+        (rf"{api_root}/details/({'|'.join(DETAIL_KINDS)})", TaskDetailsHandler, clusters | processes),
     ]
 
 

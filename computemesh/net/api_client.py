@@ -343,9 +343,12 @@ class DriverClient:
         """Stop a cluster. Its tasks and results are lost."""
         self.delete(f"/v1/clusters/{cluster}")
 
-    def explain_placement(self, key: str) -> dict[str, Any]:
-        """Return the scheduler's explanation of where task `key` runs, or why it is unschedulable."""
-        result: dict[str, Any] = self.post("/v1/why", {"key": key})
+    def explain_placement(self, key: str, cluster: str = "") -> dict[str, Any]:
+        """Return the scheduler's explanation of where task `key` runs, or why it is unschedulable.
+
+        Without the ID of a `cluster`, the driver searches all clusters that the caller can access.
+        """
+        result: dict[str, Any] = self.post("/v1/why", {"key": key, "cluster": cluster})
         return result
 
     def sign_in_url(self) -> str:

@@ -1,16 +1,16 @@
-"""Confines this process and then runs a module: ``python -m computemesh.sandbox.launcher MODULE [ARGUMENTS]``.
+"""Confines this process and then runs a command: ``python -m computemesh.sandbox.launcher PROGRAM [ARGUMENTS]``.
 
-Standard input holds the `Confinement` (the process's permissions) as JSON, or ``null`` for none. The module is imported
-after the confinement because Landlock and seccomp do not apply to threads that already exist.
+Standard input holds a JSON object with the ``confinement`` (the process's permissions, or ``null`` for none) and
+additional environment ``variables``. The variables are set afterward, because ``PYTHONPATH`` can run user code.
 
 With ``--check MODULE...`` the launcher only verifies that the sandbox can read the modules and write a temporary file.
 """
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
-import runpy
 import sys
 from importlib import import_module
 from importlib.util import find_spec
@@ -29,15 +29,22 @@ def _check(modules: list[str]) -> None:
     Path(os.environ["TMPDIR"], "check").write_bytes(b"x")
 
 
+def _yield_to_driver() -> None:
+    """Make the kernel prefer the driver to this process when CPU or memory is short."""
+    os.nice(5)
+    with contextlib.suppress(OSError):
+        Path("/proc/self/oom_score_adj").write_text("1000", "ascii")
+
+
 def _main() -> None:
-    fields = json.load(sys.stdin)
-    if fields is not None:
-        confine(Confinement(**fields))
-    del sys.argv[0]
-    if sys.argv[0] == "--check":
-        _check(sys.argv[1:])
+    settings, command = json.load(sys.stdin), sys.argv[1:]
+    _yield_to_driver()
+    if settings["confinement"] is not None:
+        confine(Confinement(**settings["confinement"]))
+    if command[0] == "--check":
+        _check(command[1:])
     else:
-        runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
+        os.execvpe(command[0], command, {**os.environ, **settings["variables"]})  # noqa: S606
 
 
 if __name__ == "__main__":

@@ -5,6 +5,7 @@ A *layer* is a sandbox mechanism, such as bubblewrap or Landlock. A *confinement
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import signal
@@ -44,7 +45,7 @@ _LIMITS = SandboxLimits(disk=2**40, memory=0, open_files=2**16, processes=2048) 
 _DEVICES = ("/dev/null", "/dev/zero", "/dev/full", "/dev/random", "/dev/urandom")
 _CONFIG_SECTIONS = ("distributed", "computemesh", "admin", "array", "dataframe", "optimization", "tokenize")
 """Other sections of Dask's configuration belong to third-party packages and can hold credentials."""
-_PROBE_MODULES = ("distributed", "computemesh.security.dask_authorization", "computemesh.sandbox.launcher")
+_PROBE_MODULES = ("distributed", "computemesh.security.dask_tls", "computemesh.sandbox.launcher")
 
 
 @dataclass(frozen=True)
@@ -52,16 +53,9 @@ class SchedulerSandbox(Sandbox):
     """A sandbox that outlives its parent. Call `with_work` before starting a process in it."""
 
     def with_work(self, work: Path) -> SchedulerSandbox:
-        """Prepare the empty directory `work` and return a sandbox that uses it.
-
-        The subdirectory ``identity`` is read-only in the sandbox.
-        """
-        sandbox = replace(self, work=work, readable=(*self.readable, str(work / "identity")))
+        """Prepare the empty directory `work` and return a sandbox that uses it."""
+        sandbox = replace(self, work=work)
         sandbox.prepare()
-        (work / "identity").mkdir(mode=0o700)
-        if self.user is not None:
-            os.chown(work / "identity", -1, self.user)
-            (work / "identity").chmod(0o750)
         return sandbox
 
     @property
@@ -73,7 +67,7 @@ class SchedulerSandbox(Sandbox):
             worker,
             landlock=self.layer in ISOLATING_LAYERS and landlock.version() > 0,
             readable=(*worker.readable, "/proc"),
-            writable=worker.writable if namespaces else (str(self.work / "home"),),
+            writable=worker.writable if namespaces else (str(self.work / "home"), *self.writable),
             devices=_DEVICES,
             strict=True,  # Also apply `seccomp.deny_host_access`.
             namespaces=namespaces,
@@ -85,7 +79,7 @@ class SchedulerSandbox(Sandbox):
 
         variables = super().environment(parent)
         if self.layer is Layer.OFF:
-            return variables
+            return {**variables, "TMPDIR": str(self.work)}
         allowed = tuple(f"DASK_{section.upper()}_" for section in _CONFIG_SECTIONS)
         variables = {
             name: value for name, value in variables.items() if not name.startswith("DASK_") or name.startswith(allowed)
@@ -100,30 +94,39 @@ class SchedulerSandbox(Sandbox):
             "DASK_INTERNAL_INHERIT_CONFIG": dask.config.serialize(sections),
             "PYTHONPATH": os.pathsep.join(paths),
             "PYTHONUSERBASE": site.getuserbase(),
+            "PYTHONSAFEPATH": "1",
             "TMPDIR": self.local_directory,
         }
 
-    def popen(self, arguments: Iterable[str], pass_fds: Sequence[int] = ()) -> subprocess.Popen[bytes]:
-        """Run a module with `computemesh.sandbox.launcher` in a new session. `arguments` starts with its name.
-
-        The process waits for `launcher_input` on its standard input. Its standard error is a pipe.
-        """
-        flags = "-u" if self.layer is Layer.OFF else "-uP"  # -P keeps the working directory out of sys.path.
+    def popen(
+        self,
+        command: Iterable[str],
+        pass_fds: Sequence[int] = (),
+        stdout: int = subprocess.DEVNULL,
+        stderr: int = subprocess.PIPE,
+    ) -> subprocess.Popen[bytes]:
+        """Start `command` through `computemesh.sandbox.launcher` in a new session. It waits for `release`."""
         return subprocess.Popen(
-            self.command([sys.executable, flags, "-m", "computemesh.sandbox.launcher", *arguments]),
+            self.command([sys.executable, "-m", "computemesh.sandbox.launcher", *command]),
             stdin=subprocess.PIPE,
-            stdout=subprocess.DEVNULL,
-            stderr=subprocess.PIPE,
+            stdout=stdout,
+            stderr=stderr,
             pass_fds=pass_fds,
             cwd=None if self.layer is Layer.OFF else "/",
             env=self.environment(os.environ),
             start_new_session=True,
         )
 
-    @property
-    def launcher_input(self) -> bytes:
-        """The serialized confinement."""
-        return json.dumps(None if self.layer is Layer.OFF else asdict(self.confinement)).encode()
+    def get_launcher_input(self, variables: Mapping[str, str]) -> bytes:
+        """Serialize the confinement, and the environment variables to set once it is in effect."""
+        confinement = None if self.layer is Layer.OFF else asdict(self.confinement)
+        return json.dumps({"confinement": confinement, "variables": dict(variables)}).encode()
+
+    def release(self, process: subprocess.Popen[bytes], variables: Mapping[str, str]) -> None:
+        """Let a process from `popen` run its command with these additional environment variables."""
+        if process.stdin is not None:
+            with contextlib.suppress(BrokenPipeError), process.stdin:
+                process.stdin.write(self.get_launcher_input(variables))
 
 
 def choose_sandbox(setting: str, home: Path, secrets: Iterable[Path] = ()) -> SchedulerSandbox:
@@ -208,7 +211,7 @@ def _probe(sandbox: SchedulerSandbox) -> str:
             sandbox = sandbox.with_work(Path(work))
             with sandbox.popen(["--check", *_PROBE_MODULES]) as process:
                 try:
-                    _, errors = process.communicate(sandbox.launcher_input, PROBE_TIMEOUT)
+                    _, errors = process.communicate(sandbox.get_launcher_input({}), PROBE_TIMEOUT)
                 except subprocess.TimeoutExpired:
                     os.killpg(process.pid, signal.SIGKILL)
                     return f"the probe took more than {PROBE_TIMEOUT:g} s"

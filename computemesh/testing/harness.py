@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import http.client
 import json
 import subprocess
@@ -15,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 import psutil
 
 from computemesh.net.address import DEFAULT_PORT
-from computemesh.net.api_client import DriverClient, enroll
+from computemesh.net.api_client import DriverClient, DriverStatus, enroll
 from computemesh.security.credentials import Identity, load_identity
 from computemesh.testing.processes import ProcessGroup, command_line
 from computemesh.testing.waiting import DEFAULT_TIMEOUT, wait_for
@@ -34,6 +35,9 @@ SETTINGS = {
     "DASK_COMPUTEMESH__DRIVER__ENROLLMENTS_PER_MINUTE": "1000",
     # Workers with a low priority starve while anything else uses this machine.
     "DASK_COMPUTEMESH__AGENT__LOWER_PRIORITY": "False",
+    # All users of this mesh are the same person, so it may run on a machine without a sandbox.
+    "DASK_COMPUTEMESH__AGENT__ALLOW_UNSANDBOXED": "True",
+    "DASK_COMPUTEMESH__CLUSTERS__ALLOW_UNSANDBOXED": "True",
 }
 
 
@@ -123,17 +127,17 @@ class MeshHarness(ProcessGroup):
         return self.start(name, "computemesh", *arguments, **environment)
 
     def start_driver(self, *options: str, **environment: str) -> None:
-        """Start or restart the driver with these options of ``mesh up``, and wait for its scheduler."""
+        """Start or restart the driver with these options of ``mesh up``, and wait until it responds."""
         host = () if DRIVER in self.hosts else ("--host", "127.0.0.1")
         ports = ("--port", str(self.port), "--scheduler-port", str(self.scheduler_port))
         self.start_cli(DRIVER, "up", "--home", str(self.home), *host, *ports, *options, **environment)
 
-        def scheduler_address() -> str:
+        def status() -> DriverStatus:
             self.check_running(DRIVER)
-            return self.api.status().scheduler
+            return self.api.status()
 
-        wait_for(scheduler_address, "the driver and its scheduler to start")
-        self.tree(DRIVER)  # The scheduler outlives a killed driver, so record it for `close`.
+        wait_for(status, "the driver to start")
+        self.tree(DRIVER)  # The router outlives a killed driver, so record it for `close`.
 
     def token(self, role: str = "node", name: str = "") -> dict[str, str]:
         """Create a single-use token. The result has the keys ``token``, ``ca``, ``identifier`` and ``install``."""
@@ -151,7 +155,7 @@ class MeshHarness(ProcessGroup):
         return self.call_on(name, lambda: enroll(self.address, token["ca"], token["token"], directory, name))
 
     def start_node(self, name: str, /, *options: str, **environment: str) -> subprocess.Popen[bytes]:
-        """Start or restart an agent with these options of ``mesh join``. Does not wait for its worker."""
+        """Start or restart an agent with these options of ``mesh join``. Does not wait for the node."""
         home = self.get_home(name)
         enrollment: tuple[str, ...] = ()
         if not (home / "node" / "identity.json").exists():
@@ -170,36 +174,64 @@ class MeshHarness(ProcessGroup):
         """Return a node's entry of ``mesh nodes --json``. Raises `KeyError` if the driver does not know the node."""
         return {node["info"]["name"]: node for node in self.api.nodes()}[name]
 
-    def worker_address(self, name: str) -> str:
-        """Return the address of a node's worker, or an empty string if the node does not accept tasks now."""
+    def is_schedulable(self, name: str) -> bool:
+        """Return whether a node can get allocations. Raises `ProcessExitedError` if its agent has exited."""
         self.check_running(name)
-        try:
-            node = self.node(name)
-        except KeyError:
-            return ""
-        return str(node["worker"]) if node["health"] == "alive" and not node["unschedulable_reasons"] else ""
+        return any(node["info"]["name"] == name and not node["unschedulable_reasons"] for node in self.api.nodes())
 
-    def wait_for_nodes(self, *names: str, timeout: float = DEFAULT_TIMEOUT) -> list[str]:
-        """Wait up to `timeout` seconds for each node to accept tasks, and return the workers' addresses."""
-        return [wait_for(partial(self.worker_address, name), f"node {name} to accept tasks", timeout) for name in names]
+    def wait_for_nodes(self, *names: str, timeout: float = DEFAULT_TIMEOUT) -> None:
+        """Wait up to `timeout` seconds for each node to be schedulable. Workers start only for clusters."""
+        for name in names:
+            wait_for(partial(self.is_schedulable, name), f"node {name} to be schedulable", timeout)
+
+    def worker_address(self, name: str, user: str = "") -> str:
+        """Return the address of a worker of `user` or of any user. Empty if the node has none or is unschedulable."""
+        if not self.is_schedulable(name):
+            return ""
+        allocations = [allocation for allocation in self.node(name)["allocations"] if user in ("", allocation["user"])]
+        return next((str(allocation["worker"]) for allocation in allocations if allocation["worker"]), "")
+
+    def wait_for_workers(self, *names: str, user: str = "", timeout: float = DEFAULT_TIMEOUT) -> list[str]:
+        """Wait up to `timeout` seconds for a worker on each node, and return the workers' addresses."""
+        return [wait_for(partial(self.worker_address, name, user), f"a worker on {name}", timeout) for name in names]
 
     def events(self, kind: str = "") -> list[dict[str, Any]]:
         """Return the recorded events of one kind, or all events, oldest first."""
         return [event for event in self.api.get("/v1/events?count=10000") if kind in ("", event["kind"])]
 
-    def dask_client(self, identity: Identity | None = None) -> Client:
-        """Return a new Dask client with this identity, by default the administrator's."""
+    def dask_client(self, identity: Identity | None = None, wait: bool = True) -> Client:
+        """Return a new Dask client of a user's cluster, by default the administrator's.
+
+        With `wait`, wait for a worker on each schedulable node that accepts all tasks of this user.
+        """
         from distributed import Client
 
-        from computemesh.security.dask_tls import client_security
+        import computemesh
 
-        status = self.api.status()
-        security = client_security(identity or self.api.identity, status)
-        return self.call_on(DRIVER, lambda: Client(status.scheduler, security=security, timeout=30))
+        user = identity or self.api.identity
+        cluster = self.call_on(DRIVER, lambda: computemesh.MeshCluster(identity=user, timeout=DEFAULT_TIMEOUT))
+        self._cleanup.callback(cluster.close)
+        client = self.call_on(DRIVER, lambda: Client(cluster, timeout=30))
+        self.tree(DRIVER)  # The scheduler outlives a killed driver, so record it for `close`.
+        if wait:
+            names = [node["info"]["name"] for node in self.api.nodes() if _accepts_all_tasks(node, user.name)]
+            self.wait_for_workers(*self.processes.keys() & names, user=user.name)
+        return client
 
-    def scheduler_process(self) -> psutil.Process:
-        """Return the scheduler's outermost process, waiting for it if necessary."""
-        return self._find(DRIVER, "computemesh.scheduler_plugin.server")
+    def scheduler_process(self, user: str = "") -> psutil.Process:
+        """Return the outermost process of a scheduler of `user` or of any user, waiting for it if necessary."""
+
+        def find() -> psutil.Process | None:
+            for cluster in self.api.clusters():
+                if user in ("", cluster.user):
+                    state = self.home / "driver" / "clusters" / cluster.id / "scheduler.json"
+                    with contextlib.suppress(FileNotFoundError, psutil.NoSuchProcess):
+                        return psutil.Process(json.loads(state.read_bytes())["pid"])
+            return None
+
+        process: psutil.Process = wait_for(find, "a scheduler")
+        self.tree(DRIVER)
+        return process
 
     def worker_process(self, name: str) -> psutil.Process:
         """Return the outermost process of a node's worker, waiting for it if necessary."""
@@ -212,6 +244,12 @@ class MeshHarness(ProcessGroup):
         """Stop the agents before the driver, so that they can deregister."""
         self.terminate(self.processes.keys() - {DRIVER})
         self.terminate([DRIVER])
+
+
+def _accepts_all_tasks(node: Mapping[str, Any], user: str) -> bool:
+    allowlist = node["task_allowlist"]
+    unrestricted = allowlist["pools"] is None and allowlist["executors"] is None
+    return not node["unschedulable_reasons"] and unrestricted and user in (allowlist["users"] or [user])
 
 
 class _PollingClient(DriverClient):

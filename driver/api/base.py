@@ -17,7 +17,6 @@ if TYPE_CHECKING:
     from computemesh.driver.auth.service import AuthService
 
 MEMBER_ROLES = frozenset({Role.NODE, Role.USER, Role.ADMIN, Role.DRIVER})
-"""Excludes the scheduler, which runs user code."""
 USER_ROLES = frozenset({Role.USER, Role.ADMIN})
 ADMIN_ROLES = frozenset({Role.ADMIN})
 MAX_BODY_SIZE = 8 * 2**20

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from computemesh.driver.agents import AgentService
 from computemesh.driver.api.base import ADMIN_ROLES, MEMBER_ROLES, ApiHandler
+from computemesh.driver.clusters.service import ClusterService
 from computemesh.exceptions import RequestRejectedError
 
 
@@ -45,10 +46,12 @@ class RevokeHandler(ApiHandler):
 
     allowed_roles = ADMIN_ROLES
     agents: AgentService
+    clusters: ClusterService
 
     def post(self) -> None:
-        """Revoke the credentials of a node or user, and close its connections."""
+        """Revoke the credentials of a node or user, close its connections and stop its clusters."""
         name = str(self.json_body().get("name", ""))
         serials = self.auth.revoke(name, self.peer.name)
         self.agents.remove_from_mesh(name)
+        self.clusters.revoke(name)
         self.write_json({"revoked": name, "certificates": len(serials)})

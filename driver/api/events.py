@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+from collections.abc import Iterable
 from typing import Any
 
 from computemesh.driver.api.base import ApiHandler
@@ -11,7 +12,7 @@ from computemesh.driver.state.event_log import EventLog
 from computemesh.driver.state.model import JournalRecord
 from computemesh.exceptions import AuthenticationError
 from computemesh.protocol.codec import to_builtins
-from computemesh.security.certificates import Role
+from computemesh.security.certificates import Peer, Role
 
 MAX_COUNT = 10_000  # events per request
 MAX_BACKLOG = 1000
@@ -31,7 +32,7 @@ class EventsHandler(ApiHandler):
         if self.get_query_argument("follow", "") == "1":
             await self._stream(records, node)
         else:
-            self.write_json([serialize_event(record, self.peer.role) for record in records])
+            self.write_json(serialize_events(records, self.peer))
 
     def on_connection_close(self) -> None:
         """Stop streaming when the client disconnects."""
@@ -58,13 +59,22 @@ class EventsHandler(ApiHandler):
         try:
             while self._streaming:
                 self._wakeup.clear()
-                for record in backlog:
-                    self.write(json.dumps(serialize_event(record, self.peer.role)) + "\n")
+                for event in serialize_events(backlog, self.peer):
+                    self.write(json.dumps(event) + "\n")
                 backlog.clear()
                 await self.flush()
                 await self._wakeup.wait()
         finally:
             unsubscribe()
+
+
+def serialize_events(records: Iterable[JournalRecord], peer: Peer) -> list[dict[str, Any]]:
+    """Convert the records that `peer` may see. Events of a cluster can contain its task keys and error messages."""
+    return [
+        serialize_event(record, peer.role)
+        for record in records
+        if peer.role is Role.ADMIN or "cluster" not in record.data or record.data.get("user") == peer.name
+    ]
 
 
 def serialize_event(record: JournalRecord, role: Role) -> dict[str, Any]:

@@ -2,29 +2,47 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+from typing import Any
+
+from computemesh.driver.allocation.service import AllocationService
 from computemesh.driver.api.base import ADMIN_ROLES, ApiHandler
-from computemesh.driver.api.events import serialize_event
+from computemesh.driver.api.events import serialize_events
 from computemesh.driver.nodes.processes import ProcessService
 from computemesh.driver.nodes.registry import add_node_details
 from computemesh.driver.nodes.service import NodeService
 from computemesh.driver.nodes.wake_on_lan import WakeOnLan
-from computemesh.driver.scheduler.service import SchedulerService
 from computemesh.driver.state.event_log import EventLog
 from computemesh.exceptions import RequestRejectedError
 from computemesh.protocol.codec import to_builtins
+from computemesh.security.certificates import Role
 
 MAX_DRAIN_TIMEOUT = 3600.0
 MAX_NODE_EVENTS = 20
 
 
-class NodesHandler(ApiHandler):
-    """``/v1/nodes``."""
+class NodeQueryHandler(ApiHandler):
+    """Base class of the handlers that describe nodes."""
 
     nodes: NodeService
+    allocations: AllocationService
+
+    def add_allocations(self, description: dict[str, Any]) -> dict[str, Any]:
+        """Add a node's allocations. Build messages can name private packages, so other users do not get them."""
+        description["allocations"] = []
+        for cluster, status in self.allocations.describe_node(description["info"]["name"]):
+            allowed = self.peer.role is Role.ADMIN or self.peer.name == cluster.user
+            visible = status if allowed else replace(status, progress="", error="")
+            description["allocations"].append({**to_builtins(visible), "user": cluster.user})
+        return description
+
+
+class NodesHandler(NodeQueryHandler):
+    """``/v1/nodes``."""
 
     def get(self) -> None:
         """List the nodes with their scores and unschedulable reasons."""
-        self.write_json(self.nodes.describe_all())
+        self.write_json([self.add_allocations(node) for node in self.nodes.describe_all()])
 
 
 class PoolsHandler(ApiHandler):
@@ -37,17 +55,16 @@ class PoolsHandler(ApiHandler):
         self.write_json(self.nodes.describe_pools())
 
 
-class NodeHandler(ApiHandler):
+class NodeHandler(NodeQueryHandler):
     """``/v1/nodes/NAME``."""
 
-    nodes: NodeService
     events: EventLog
 
     def get(self, name: str) -> None:
         """Return a node with its packages, metrics history and recent events."""
         enrolled, runtime = self.nodes.get_enrolled(name), self.nodes.registry.runtime(name)
-        events = [serialize_event(record, self.peer.role) for record in self.events.newest(MAX_NODE_EVENTS, name)]
-        self.write_json(add_node_details(self.nodes.describe(name), enrolled, runtime, events))
+        events = serialize_events(self.events.newest(MAX_NODE_EVENTS, name), self.peer)
+        self.write_json(add_node_details(self.add_allocations(self.nodes.describe(name)), enrolled, runtime, events))
 
 
 class NodeDetailsHandler(ApiHandler):
@@ -61,7 +78,7 @@ class NodeDetailsHandler(ApiHandler):
         enrolled, runtime = self.nodes.get_enrolled(name), self.nodes.registry.runtime(name)
         info = self.nodes.get(name).info
         details = {
-            "addresses": sorted({runtime.address, runtime.worker} - {""}),
+            "addresses": [runtime.address] if runtime.address else [],
             "owner": info.owner,
             "is_owner": bool(info.owner) and info.owner == self.peer.name,
             "cpu": info.cpu_model,
@@ -87,14 +104,14 @@ class NodeActionHandler(ApiHandler):
 
     allowed_roles = ADMIN_ROLES
     nodes: NodeService
-    scheduler: SchedulerService
+    allocations: AllocationService
     wake_on_lan: WakeOnLan
 
     async def get(self, name: str, action: str) -> None:
         """Return the progress of a drain."""
         if action != "drain":
             raise RequestRejectedError(f"GET is not supported for {action}. Use POST.", 405)
-        self.write_json(await self.scheduler.request("draining", name))
+        self.write_json(await self.allocations.get_drain_progress(name))
 
     async def post(self, name: str, action: str) -> None:
         """Cordon, uncordon, drain, label or wake a node."""
@@ -109,7 +126,7 @@ class NodeActionHandler(ApiHandler):
                 timeout = body.get("timeout", MAX_DRAIN_TIMEOUT)
                 if not isinstance(timeout, int | float) or not 0 < timeout <= MAX_DRAIN_TIMEOUT:
                     raise RequestRejectedError(f"Invalid timeout={timeout!r}. Use 1 to {MAX_DRAIN_TIMEOUT:g} seconds.")
-                response = await self.scheduler.drain(name, timeout, actor)
+                response = await self.allocations.drain(name, timeout, actor)
             case "label":
                 response = self.nodes.label(name, body.get("site"), body.get("pools"), actor)
             case "wake":

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from computemesh.driver.api.base import MAX_BODY_SIZE, MEMBER_ROLES, ApiHandler
+from computemesh.driver.clusters.service import ClusterService
+from computemesh.driver.dashboard.workload import Workload
 from computemesh.driver.nodes.service import NodeService
-from computemesh.driver.scheduler.service import SchedulerService
-from computemesh.driver.state.event_log import EventLog
-from computemesh.models.node import HarvestState, Health
 from computemesh.net.api_client import DriverStatus, Versions
+from computemesh.placement.filters import unschedulable_reasons
 from computemesh.protocol.codec import to_builtins
 from computemesh.security.certificates import Role
 
@@ -16,21 +16,12 @@ class StatusHandler(ApiHandler):
     """``/v1/status``."""
 
     allowed_roles = MEMBER_ROLES
-    events: EventLog
-    scheduler: SchedulerService
+    clusters: ClusterService
     versions: Versions
 
     def get(self) -> None:
-        """Return the `DriverStatus`, which tells clients how to reach and verify the scheduler."""
-        status = DriverStatus(
-            self.auth.settings.authority.pin,  # the CA's fingerprint
-            self.scheduler.get_address(self.requested_host),
-            self.versions,
-            self.scheduler.started_at,
-            self.scheduler.start_count,
-            self.scheduler.settings.sandbox.layer,  # the kind of sandbox
-            tuple(self.events.state.allowlist(Role.SCHEDULER).valid),
-        )
+        """Return the `DriverStatus`."""
+        status = DriverStatus(self.auth.settings.authority.pin, self.versions, self.clusters.sandbox.layer)
         self.write_json(to_builtins(status))
 
 
@@ -38,14 +29,13 @@ class ClusterSummaryHandler(ApiHandler):
     """``/v1/summary``."""
 
     nodes: NodeService
-    scheduler: SchedulerService
+    workload: Workload
 
     async def get(self) -> None:
         """Return the number of available nodes and of the caller's running tasks."""
-        alive = (node for node in self.nodes.get_all() if node.health is Health.ALIVE and node.worker)
-        # `harvest` is the node's sharing state (see `HarvestState`).
-        available = sum(node.harvest is HarvestState.AVAILABLE for node in alive)
-        self.write_json({"available": available, **await self.scheduler.request("running-for", user=self.peer.name)})
+        available = sum(not unschedulable_reasons(node, self.nodes.limits) for node in self.nodes.get_all())
+        counts = await self.workload.count_tasks(self.peer.name)
+        self.write_json({"available": available, "running": sum(counts.running.values())})
 
 
 class ThroughputHandler(ApiHandler):

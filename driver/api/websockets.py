@@ -7,14 +7,11 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable
-from typing import Any
 
 from tornado import websocket
 
-from computemesh.dashboard.broadcast import DashboardSocket, FeedSource
 from computemesh.driver.agents import AgentService
 from computemesh.driver.api.base import ApiHandler, get_session_peer
-from computemesh.driver.scheduler.service import SchedulerService
 from computemesh.driver.state.event_log import EventLog
 from computemesh.driver.state.model import JournalRecord
 from computemesh.exceptions import ComputeMeshError, RequestRejectedError
@@ -82,28 +79,13 @@ class UserSocket(AuthenticatedSocket):
                 self.reject(str(error))
 
 
-class FeedSocket(DashboardSocket, UserSocket):
-    """``/v1/feed``: sends a snapshot of the mesh, then its changes."""
-
-    def initialize(self, feed: FeedSource, **services: Any) -> None:  # type: ignore[override]
-        """Initialize both base classes."""
-        ApiHandler.initialize(self, **services)
-        DashboardSocket.initialize(self, feed)
-
-    def on_invalid_message(self, error: ComputeMeshError) -> None:
-        """Close the connection."""
-        self.reject(str(error))
-
-
 class AgentSocket(AuthenticatedSocket):
     """``/v1/agent``: the connection to one agent. Implements `AgentConnection`."""
 
     allowed_roles = frozenset({Role.NODE})
     agents: AgentService
-    scheduler: SchedulerService
     _incarnation: int | None = None  # from the agent's `Hello`
     _leave_reason: str | None = None
-    _compatible = False
 
     @property
     def address(self) -> str:
@@ -149,11 +131,11 @@ class AgentSocket(AuthenticatedSocket):
     def _dispatch(self, message: Message | None) -> None:
         name = self.auth.check_not_revoked(self.peer).name
         if isinstance(message, Hello):
-            self._compatible = self.agents.connect(name, message, self)
+            self.agents.connect(name, message, self)
             self._incarnation = message.incarnation
             self._unsubscribe = self.events.subscribe(self._on_record)
-            self._send_welcome()
-            self.scheduler.migrations.flush_pending(name)
+            self.send(self.agents.build_welcome())
+            self.agents.flush_pending(name)
         elif self._incarnation is None:
             raise RequestRejectedError("An agent must send hello first.")
         elif message is not None:
@@ -163,15 +145,8 @@ class AgentSocket(AuthenticatedSocket):
                 self._leave_reason = message.reason
                 self.close(1000, "goodbye")  # 1000: normal closure
 
-    def _send_welcome(self) -> None:
-        # An agent that needs an upgrade gets no scheduler address, so it starts no worker.
-        address = self.scheduler.get_address(self.requested_host) if self._compatible else ""
-        self.send(self.agents.build_welcome(address))
-
     def _on_record(self, record: JournalRecord) -> None:
         if (update := self.events.state.allowlist_update(record)) is not None:
             self.send(update)
         elif record.kind == "admin-policy-updated":
             self.send(PolicyUpdate(rules=self.agents.get_policy_rules()))
-        elif record.kind == "scheduler-started":
-            self._send_welcome()

@@ -28,7 +28,6 @@ from computemesh.security.credentials import Identity, load_identity, save_ident
 LIFETIMES = {
     Role.DRIVER: datetime.timedelta(days=365),
     Role.ADMIN: datetime.timedelta(days=90),
-    Role.SCHEDULER: datetime.timedelta(days=7),
 }
 """Lifetimes of the certificates that the driver issues on its own machine."""
 

@@ -52,7 +52,7 @@ def check_enrollment(
     if request.roles and token.role not in request.roles:
         command = "mesh join" if token.role is Role.NODE else "mesh login"
         raise RequestRejectedError(f"This token has the {token.role} role. Use it with `{command}`.", 409)
-    if mismatch := check_versions(request.versions, versions).text:
+    if mismatch := check_versions(request.versions, versions):
         raise RequestRejectedError(mismatch, 426)
     skew = request.time - now
     if abs(skew) > max_skew:

@@ -1,6 +1,6 @@
 """Issues, validates and revokes certificates and tokens.
 
-The *allowlist* lists the issued and unrevoked certificates. A *delegated* certificate lets a task act as its user.
+The *allowlist* lists the issued and unrevoked certificates.
 """
 
 from __future__ import annotations
@@ -13,7 +13,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from computemesh import config
 from computemesh.driver.auth.ca import CertificateAuthority, SignedCertificate, ensure_identity
 from computemesh.driver.auth.enrollment import Admission, EnrollmentRequest, check_enrollment
 from computemesh.driver.auth.sessions import SessionStore
@@ -23,7 +22,6 @@ from computemesh.driver.state.model import LOCAL_ADMIN, RESERVED_NAMES, Session,
 from computemesh.exceptions import AuthenticationError, RequestRejectedError
 from computemesh.net.api_client import local_versions
 from computemesh.protocol.codec import from_builtins, to_builtins
-from computemesh.protocol.scheduler import DelegateRequest, DelegateResponse
 from computemesh.security.certificates import Peer, Role, create_csr, generate_key
 from computemesh.security.credentials import NAME_PATTERN, NAME_RULE
 
@@ -113,9 +111,6 @@ class AuthService:
 
     def renew(self, peer: Peer, csr: str, address: str) -> dict[str, str]:
         """Issue a new certificate with the role and name of an authenticated peer."""
-        issued = self._state.certificates.get(peer.serial)
-        if issued is not None and issued.delegated:
-            raise RequestRejectedError("A delegated certificate cannot be renewed. Request a new one in the task.", 403)
         signed = self._sign(csr, peer.role, peer.name, address)
         self._record_certificate(signed, peer.role, peer.name, f"at {address}")
         return {"certificate": signed.certificate.decode()}
@@ -134,21 +129,6 @@ class AuthService:
                 self._record_certificate(signed, role, name, "on the driver's machine")
                 renewed.append(role)
         return renewed
-
-    def delegate(self, request: DelegateRequest) -> DelegateResponse:
-        """Issue a short-lived user certificate to a task. The scheduler is trusted to identify the task's user."""
-        if self._state.get_role(request.user, self._clock()) not in (Role.USER, Role.ADMIN):
-            return DelegateResponse(error=f"User {request.user} is no longer in this mesh.")
-        if self._state.get_role(request.node, self._clock()) is not Role.NODE:
-            return DelegateResponse(error=f"Node {request.node} is no longer in this mesh.")
-        lifetime = datetime.timedelta(seconds=config.get_seconds("driver.delegation-lifetime"))
-        try:
-            signed = self._sign(request.request, Role.USER, request.user, "", lifetime)
-        except RequestRejectedError as error:
-            return DelegateResponse(error=str(error))
-        context = f"for task {request.key} on {request.node}"
-        self._record_certificate(signed, Role.USER, request.user, context, delegated_to=request.node)
-        return DelegateResponse(certificate=signed.certificate.decode(), serial=str(signed.serial))
 
     def revoke(self, name: str, actor: str) -> tuple[int, ...]:
         """Revoke all certificates and unused tokens of `name`. Return the certificates' serial numbers.
@@ -215,26 +195,21 @@ class AuthService:
             self._record("user-enrolled", f"{role} {name} logged in from {address}", role=role, name=name)
         return admission, signed
 
-    def _sign(
-        self, csr: str, role: Role, name: str, address: str, lifetime: datetime.timedelta | None = None
-    ) -> SignedCertificate:
+    def _sign(self, csr: str, role: Role, name: str, address: str) -> SignedCertificate:
         now = datetime.datetime.fromtimestamp(self._clock(), datetime.UTC)
-        lifetime = lifetime or self.settings.certificate_lifetime
+        lifetime = self.settings.certificate_lifetime
         try:
             return self.settings.authority.issue(csr.encode(), role, name, [address] if address else [], now, lifetime)
         except AuthenticationError as error:
             raise RequestRejectedError(str(error)) from None
 
-    def _record_certificate(
-        self, signed: SignedCertificate, role: Role, name: str, context: str, delegated_to: str = ""
-    ) -> None:
+    def _record_certificate(self, signed: SignedCertificate, role: Role, name: str, context: str) -> None:
         subject = f"the {role}" if name == role else f"{role} {name}"
         self._record(
             "certificate-issued",
             f"Issued a certificate to {subject} {context}",
             name if role is Role.NODE else "",
-            serial=str(signed.serial), role=role, name=name, expires=signed.expires, delegated=bool(delegated_to),
-            delegated_to=delegated_to, digest=signed.digest,
+            serial=str(signed.serial), role=role, name=name, expires=signed.expires, digest=signed.digest,
         )  # fmt: skip
 
     def _verify_session_peer(self, peer: Peer) -> Peer:

@@ -14,14 +14,13 @@ from enum import StrEnum
 from typing import Any
 
 from computemesh._version import __version__
+from computemesh.driver.allocation.service import AllocationService
 from computemesh.driver.deploy.installer import InstallerService
 from computemesh.driver.nodes.registry import ConnectedAgents
 from computemesh.driver.nodes.service import NodeService
-from computemesh.driver.scheduler.service import SchedulerService
 from computemesh.driver.state.event_log import EventLog
 from computemesh.driver.state.model import JournalRecord
 from computemesh.exceptions import ComputeMeshError, RequestRejectedError
-from computemesh.models.node import HarvestState
 from computemesh.net.api_client import local_versions
 from computemesh.protocol.agent import ApplyUpgrade, PrepareUpgrade
 from computemesh.protocol.base import Message
@@ -63,12 +62,12 @@ class UpgradeService:
         events: EventLog,
         nodes: NodeService,
         connections: ConnectedAgents,
-        scheduler: SchedulerService,
+        allocations: AllocationService,
         installer: InstallerService,
         timeouts: UpgradeTimeouts = UpgradeTimeouts(),
     ) -> None:
         self._events, self._nodes, self._connections = events, nodes, connections
-        self._scheduler, self._installer, self._timeouts = scheduler, installer, timeouts
+        self._allocations, self._installer, self._timeouts = allocations, installer, timeouts
         self._task: asyncio.Task[None] | None = None
 
     def start(self, selected: Iterable[str], max_unavailable: int) -> dict[str, Any]:
@@ -144,7 +143,7 @@ class UpgradeService:
         runtime = self._nodes.registry.runtime(name)
         runtime.rejection_reason = UNSCHEDULABLE_REASON
         try:
-            await self._scheduler.evacuate(name, self._timeouts.drain)
+            await self._allocations.evacuate(name, self._timeouts.drain)
             reply = await self._request(name, ApplyUpgrade(), self._timeouts.restart)
         except RequestRejectedError as error:
             self._events.record("upgrade-declined", f"{name} could not be drained and was not upgraded: {error}", name)
@@ -158,7 +157,7 @@ class UpgradeService:
         if not reply:
             raise RequestRejectedError("the agent did not reconnect after the upgrade. Check the node's log", 503)
         if not await self._wait_until_ready(name):
-            raise RequestRejectedError("the worker did not start after the upgrade. Check the node's log", 503)
+            raise RequestRejectedError("the workers did not start after the upgrade. Check the node's log", 503)
         return UpgradeOutcome.DONE
 
     async def _request(self, name: str, command: Message, timeout: float) -> str:
@@ -179,12 +178,11 @@ class UpgradeService:
             unsubscribe()
 
     async def _wait_until_ready(self, name: str) -> bool:
-        """Wait until the node is connected, and either has a worker or is not sharing. Return False on timeout."""
+        """Wait until the node is connected, and the workers of its allocations run. Return False on timeout."""
         runtime = self._nodes.registry.runtime(name)
         for _ in range(int(self._timeouts.ready / self._timeouts.poll_interval)):
-            # The agent reports `worker`. The scheduler reports `registered_worker`. `harvest` is the availability.
-            has_worker = runtime.worker and runtime.registered_worker and not runtime.rejection_reason
-            if runtime.connected and (has_worker or runtime.harvest is not HarvestState.AVAILABLE):
+            allocations = self._allocations.describe_node(name)
+            if runtime.connected and all(status.worker or not cluster.running for cluster, status in allocations):
                 return True
             await asyncio.sleep(self._timeouts.poll_interval)
         return False

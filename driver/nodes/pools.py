@@ -116,7 +116,7 @@ def summarize_pools(rules: Iterable[PoolRule], nodes: Iterable[Node]) -> list[di
             node
             for node in members
             # `harvest` is the node's sharing state (see `HarvestState`).
-            if node.harvest is HarvestState.AVAILABLE and node.health is Health.ALIVE and node.worker
+            if node.harvest is HarvestState.AVAILABLE and node.health is Health.ALIVE
         ]
         rows.append(
             {

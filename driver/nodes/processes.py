@@ -21,6 +21,8 @@ from computemesh.protocol.agent import (
 from computemesh.protocol.base import Message
 from computemesh.protocol.codec import to_builtins
 
+TaskId = tuple[str, str]
+"""A cluster ID and a task key."""
 WATCH_DURATION = 6.0
 """Seconds for which an agent sends process lists after a request."""
 COMMAND_TIMEOUT, RESEND_INTERVAL = 10.0, 2.0
@@ -63,10 +65,11 @@ class ProcessService:
             if ack is not None and recipient == node and not ack.done():
                 ack.set_result(message.error)
 
-    async def throttle(self, node: str, key: str, duty_cycle: float) -> None:
+    async def throttle(self, node: str, cluster: str, key: str, duty_cycle: float) -> None:
         """Limit a task to a fraction of the time. A duty cycle of 0 pauses it, and 1 removes the limit."""
         await self._send_command(
-            node, lambda request_id: ThrottleTask(request_id=request_id, key=key, duty_cycle=duty_cycle)
+            node,
+            lambda request_id: ThrottleTask(request_id=request_id, cluster=cluster, key=key, duty_cycle=duty_cycle),
         )
 
     async def send_owner_command(self, node: str, pause: bool) -> None:
@@ -96,12 +99,13 @@ class ProcessService:
             raise RequestRejectedError(error, 409)
 
 
-def sum_usage_by_task(processes: Iterable[ProcessInfo]) -> dict[str, dict[str, float]]:
+def sum_usage_by_task(processes: Iterable[ProcessInfo]) -> dict[TaskId, dict[str, float]]:
     """Return the CPU (percent of one core), memory (bytes) and duty cycle of each task, including subprocesses."""
-    usage: dict[str, dict[str, float]] = {}
+    usage: dict[TaskId, dict[str, float]] = {}
     for process in processes:
         if process.task:
-            totals = usage.setdefault(process.task, {"cpu": 0.0, "memory": 0, "duty_cycle": process.duty_cycle})
+            initial = {"cpu": 0.0, "memory": 0, "duty_cycle": process.duty_cycle}
+            totals = usage.setdefault((process.cluster, process.task), initial)
             totals["cpu"] = round(totals["cpu"] + process.cpu, 1)
             totals["memory"] += process.memory
     return usage
@@ -111,17 +115,21 @@ def with_resource_usage(
     tasks: Iterable[Mapping[str, Any]], get_processes: Callable[[str], Sequence[ProcessInfo]]
 ) -> list[dict[str, Any]]:
     """Add resource usage to rows of running tasks. Each node is queried at most once."""
-    usage: dict[str, dict[str, dict[str, float]]] = {}
+    usage: dict[str, dict[TaskId, dict[str, float]]] = {}
     rows = []
     for task in tasks:
         node = task["node"]
         if task["isolated"] and node not in usage:  # "isolated": the task has its own process
             usage[node] = sum_usage_by_task(get_processes(node))
-        rows.append({**task, **usage.get(node, {}).get(task["key"], UNKNOWN_USAGE)})
+        rows.append({**task, **usage.get(node, {}).get((task["cluster"], task["key"]), UNKNOWN_USAGE)})
     return rows
 
 
 def list_other_processes(processes: Iterable[ProcessInfo], tasks: Iterable[Mapping[str, Any]]) -> list[dict[str, Any]]:
     """Return the processes that belong to none of `tasks`."""
-    keys = {task["key"] for task in tasks}
-    return [to_builtins(process) for process in processes if process.task not in keys or not process.task]
+    listed = {(task["cluster"], task["key"]) for task in tasks}
+    return [
+        to_builtins(process)
+        for process in processes
+        if not process.task or (process.cluster, process.task) not in listed
+    ]

@@ -4,27 +4,35 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import ssl
 from collections.abc import Awaitable, Callable
 
+from computemesh.exceptions import ComputeMeshError
 from computemesh.net.address import parse_address
-from computemesh.security.certificates import Role
-from computemesh.security.credentials import Identity
 
 PROBE_TIMEOUT = 5.0
 RETRY_INTERVAL = 5.0
 
 
-async def probe_worker(identity: Identity, address: str, timeout: float = PROBE_TIMEOUT) -> str:
-    """Connect to ``tls://host:port``. Return an error message, or an empty string on success."""
-    host, port = parse_address(address.removeprefix("tls://"))
-    context = identity.client_context((Role.NODE,))
+async def probe_worker(authority: str, address: str, timeout: float = PROBE_TIMEOUT) -> str:
+    """Connect to ``tls://host:port``. Return an error message, or an empty string on success.
+
+    `authority` is the certificate of the cluster's CA. In TLS 1.3 a client completes its handshake before the server
+    checks the client's certificate, so the probe needs none.
+    """
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False
+    context.load_verify_locations(cadata=authority)
     try:
+        host, port = parse_address(address.removeprefix("tls://"))
         async with asyncio.timeout(timeout):
             _, writer = await asyncio.open_connection(host, port, ssl=context, server_hostname="")
     except TimeoutError:
         return f"no response within {timeout:g} s, possibly because of a firewall"
     except OSError as error:
         return error.strerror or str(error)
+    except (ComputeMeshError, ValueError):
+        return "its address is invalid"
     writer.close()
     with contextlib.suppress(OSError):
         await writer.wait_closed()

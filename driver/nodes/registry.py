@@ -9,6 +9,7 @@ from typing import Any, Protocol
 
 from computemesh.driver.nodes.history import SampleHistory
 from computemesh.driver.state.model import EnrolledNode
+from computemesh.models.clusters import AllocationStatus
 from computemesh.models.node import ALLOW_ALL_TASKS, HarvestState, Health, NetworkStats, Node, NodeInfo, TaskAllowlist
 from computemesh.placement import scoring
 from computemesh.placement.filters import EligibilityLimits, unschedulable_reasons
@@ -17,9 +18,8 @@ from computemesh.protocol.base import Message
 from computemesh.protocol.codec import to_builtins
 
 _get_node_fields = attrgetter(
-    "harvest", "harvest_reason", "task_allowlist", "health", "network", "worker", "migration_address",
-    "rejection_reason", "speed"
-)  # fmt: skip
+    "harvest", "harvest_reason", "task_allowlist", "health", "network", "migration_address", "rejection_reason"
+)
 """Reads the fields of `NodeRuntime` that invalidate its cached `Node`."""
 
 
@@ -63,14 +63,11 @@ class NodeRuntime:
     harvest_reason: str = ""
     task_allowlist: TaskAllowlist = ALLOW_ALL_TASKS  # the tasks that the owner accepts
     network: NetworkStats = field(default_factory=NetworkStats)
-    worker: str = ""
-    """Worker address reported by the agent."""
+    allocations: dict[str, AllocationStatus] = field(default_factory=dict)
+    """The agent's last report, by cluster."""
     migration_address: str = ""
     """``host:port`` for incoming migrations. Empty if the node accepts none."""
-    registered_worker: str = ""
-    """Worker address reported by the scheduler."""
-    rejection_reason: str = ""  # why the driver makes the node unschedulable, such as an unreachable worker
-    speed: float = 0.0  # see `Node.speed`
+    rejection_reason: str = ""  # why the driver makes the node unschedulable, such as an upgrade
     in_availability_period: bool = False  # from becoming alive until leaving or dying, which updates the reliability
     cache: tuple[object, Node] | None = None
     """The inputs and the result of the last `NodeRegistry.node` call."""
@@ -119,7 +116,8 @@ class NodeRegistry:
         runtime.last_heartbeat = now
         runtime.harvest, runtime.harvest_reason = heartbeat.harvest, heartbeat.reason
         runtime.task_allowlist, runtime.network = heartbeat.task_allowlist, heartbeat.network
-        runtime.worker, runtime.migration_address = heartbeat.worker, heartbeat.migration_address
+        runtime.allocations = {status.cluster: status for status in heartbeat.allocations}
+        runtime.migration_address = heartbeat.migration_address
         runtime.history.extend(heartbeat.samples)
 
     def mark_disconnected(self, name: str, incarnation: int) -> HealthChange | None:
@@ -136,17 +134,9 @@ class NodeRegistry:
     def mark_left(self, name: str) -> None:
         """Record a graceful shutdown."""
         runtime = self.runtime(name)
-        runtime.connected, runtime.health, runtime.worker = False, Health.DEAD, ""
+        runtime.connected, runtime.health, runtime.allocations = False, Health.DEAD, {}
         runtime.rejection_reason = "has left"
         runtime.last_heartbeat = float("-inf")
-
-    def record_probe(self, name: str, address: str, error: str) -> bool:
-        """Record the result of a reachability probe. Return False if it is stale and was ignored."""
-        runtime = self.runtime(name)
-        if not runtime.connected or runtime.registered_worker != address:
-            return False
-        runtime.rejection_reason = f"cannot be reached: {error}" if error else ""
-        return True
 
     def check(self, now: float, interval: float) -> list[HealthChange]:
         """Update the health of all nodes, and return the changes. Call this every `interval` seconds."""
@@ -164,7 +154,7 @@ class NodeRegistry:
                 changes.append(HealthChange(name, runtime.health, health, heartbeat_age))
                 runtime.health = health
                 if health is Health.DEAD:
-                    runtime.worker = ""
+                    runtime.allocations = {}
         return changes
 
     def node(self, enrolled: EnrolledNode, pools: frozenset[str] = frozenset()) -> Node:
@@ -192,10 +182,8 @@ class NodeRegistry:
             draining=enrolled.draining,
             network=runtime.network,
             reliability=enrolled.reliability,
-            worker=runtime.worker,
             accepts_migrations=bool(runtime.migration_address),
             rejection_reason=runtime.rejection_reason or ("" if enrolled.info else "has not connected yet"),
-            speed=runtime.speed,
         )
 
 
@@ -205,6 +193,10 @@ class AgentConnection(Protocol):
     @property
     def address(self) -> str:
         """The agent's IP address."""
+
+    @property
+    def requested_host(self) -> str:
+        """The host name or address at which the agent reaches the driver."""
 
     def send(self, message: Message) -> None:
         """Send a message if the connection is open."""
@@ -244,6 +236,10 @@ class ConnectedAgents:
         if connection is not None:
             connection.send(message)
         return connection is not None
+
+    def get_driver_host(self, name: str) -> str:
+        """Return the host at which a node reaches the driver, or an empty string if it is not connected."""
+        return self._connections[name].requested_host if name in self._connections else ""
 
     def remove_from_mesh(self, name: str, reason: str) -> None:
         """Instruct a node to leave permanently, if it is connected."""

@@ -16,10 +16,9 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
-from computemesh.exceptions import RequestRejectedError
+from computemesh.exceptions import ComputeMeshError, RequestRejectedError
 from computemesh.models.node import Health, NetworkInterface, Node
 from computemesh.models.requirements import Requirement, parse_requirement
-from computemesh.net.address import parse_address
 from computemesh.net.wake_on_lan import send
 from computemesh.placement.filters import allowlist_violation, unmet_requirements
 from computemesh.protocol.agent import WakePeer
@@ -33,6 +32,7 @@ RETRY_DELAY = 600.0
 """Seconds before a node gets another packet. The delay doubles with each unsuccessful attempt."""
 MAX_RETRY_DELAY = 86400.0
 MAX_RELAYS = 2
+MAX_DEMAND_KINDS = 100
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,16 +116,14 @@ def find_sustained_demand(previous: Iterable[Demand], current: Iterable[Demand])
     return [demand for demand in sustained if demand.tasks > 0]
 
 
-def find_relays(interface: NetworkInterface, nodes: Iterable[Node]) -> list[str]:
-    """Return up to `MAX_RELAYS` online nodes whose workers are on the interface's subnet."""
+def find_relays(interface: NetworkInterface, addresses: Mapping[str, str]) -> list[str]:
+    """Return up to `MAX_RELAYS` nodes on the interface's subnet. `addresses` has the online nodes' IP addresses."""
     network = ipaddress.IPv4Network(interface.network)
     relays = []
-    for node in nodes:
-        if node.health is Health.ALIVE and node.worker:
-            host, _ = parse_address(node.worker.removeprefix("tls://"))
-            with contextlib.suppress(ipaddress.AddressValueError):  # skips host names and IPv6 addresses
-                if ipaddress.IPv4Address(host) in network:
-                    relays.append(node.name)
+    for name, address in addresses.items():
+        with contextlib.suppress(ipaddress.AddressValueError):  # skips IPv6 addresses
+            if ipaddress.IPv4Address(address) in network:
+                relays.append(name)
     return relays[:MAX_RELAYS]
 
 
@@ -151,12 +149,13 @@ class WakeOnLan:
         self,
         get_nodes: Callable[[], Iterable[Node]],
         send_to_agent: Callable[[str, Message], bool],
-        query_scheduler: Callable[[str], Awaitable[dict[str, Any]]],  # see `SchedulerSupervisor.request`
+        get_address: Callable[[str], str],  # returns a node's IP address
+        fetch_demand: Callable[[], Awaitable[list[Demand]]],
         # Takes an event's kind, text and node name.
         record: Callable[[str, str, str], object],
     ) -> None:
         self._get_nodes, self._send_to_agent = get_nodes, send_to_agent
-        self._query_scheduler, self._record = query_scheduler, record
+        self._get_address, self._fetch_demand, self._record = get_address, fetch_demand, record
         self._attempts: dict[str, WakeAttempt] = {}
 
     def wake(self, name: str, reason: str) -> str:
@@ -193,8 +192,11 @@ class WakeOnLan:
         return " and ".join(senders)
 
     def _send_packet(self, interface: NetworkInterface, nodes: list[Node]) -> list[str]:
+        addresses = {node.name: self._get_address(node.name) for node in nodes if node.health is Health.ALIVE}
         senders = [
-            name for name in find_relays(interface, nodes) if self._send_to_agent(name, WakePeer(interface=interface))
+            name
+            for name in find_relays(interface, addresses)
+            if self._send_to_agent(name, WakePeer(interface=interface))
         ]
         if ipaddress.IPv4Network(interface.network) in get_local_networks():
             try:
@@ -205,7 +207,7 @@ class WakeOnLan:
         return senders
 
     async def run(self) -> None:
-        """Wake nodes for waiting tasks until cancelled. The scheduler is polled only while a node can be woken."""
+        """Wake nodes for waiting tasks until cancelled. Schedulers are polled only while a node can be woken."""
         previous: list[Demand] = []
         while True:
             await asyncio.sleep(POLL_INTERVAL)
@@ -223,13 +225,14 @@ class WakeOnLan:
                 except RequestRejectedError as error:
                     logger.info("%s", error)
 
-    async def _fetch_demand(self) -> list[Demand]:
-        try:
-            kinds = (await self._query_scheduler("demand"))["kinds"]
-        except RequestRejectedError:
-            logger.debug("Cannot fetch the waiting tasks from the scheduler", exc_info=True)
-            return []
+
+def parse_demand(user: str, response: Mapping[str, Any]) -> list[Demand]:
+    """Convert a scheduler's untrusted response to the ``demand`` request. An invalid response counts as no demand."""
+    try:
         return [
-            Demand(kind["tasks"], parse_requirement(kind["requirement"]), kind["executor"], kind["user"])
-            for kind in kinds
+            Demand(int(kind["tasks"]), parse_requirement(kind["requirement"]), str(kind["executor"]), user)
+            for kind in response["kinds"][:MAX_DEMAND_KINDS]
         ]
+    except (ComputeMeshError, ArithmeticError, AttributeError, LookupError, TypeError, ValueError):
+        logger.debug("A scheduler of %s reported invalid demand", user, exc_info=True)
+        return []

@@ -12,12 +12,13 @@ from collections.abc import Mapping
 # fmt: off
 STATE_CHANGES = frozenset({
     "certificate-issued", "certificates-revoked", "session-created", "token-created", "token-revoked", "token-used",
-    "node-enrolled", "node-removed", "node-info-updated", "node-labeled", "node-availability-ended", "quorum-mismatch",
+    "node-enrolled", "node-removed", "node-info-updated", "node-labeled", "node-availability-ended",
+    "cluster-started", "cluster-updated", "cluster-stopped", "allocation-started", "allocation-ended",
     "node-cordoned", "node-uncordoned", "node-draining", "node-drained", "quota-updated",
 })
 """Kinds that change the cluster state. All others are informational."""
 DRIVER_EVENTS = frozenset({
-    "driver-started", "driver-stopped", "journal-recovered", "scheduler-started", "scheduler-died",
+    "driver-started", "driver-stopped", "journal-recovered", "scheduler-started", "scheduler-died", "cluster-failed",
     "enrollment-rejected", "user-enrolled", "login-link-created", "admin-policy-updated", "policy-rejected",
     "node-alive", "node-suspected", "node-dead", "node-left", "node-event",
     "node-pause-requested", "node-resume-requested", "node-wake-requested",

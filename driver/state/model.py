@@ -11,6 +11,8 @@ from typing import Any
 
 from computemesh.driver.state.database import IncompatibleSchemaError
 from computemesh.driver.state.event_kinds import KNOWN_KINDS, STATE_CHANGES
+from computemesh.models.clusters import ClusterOptions
+from computemesh.models.environment import EnvironmentSpec
 from computemesh.models.node import RELIABILITY_HALF_LIFE, NodeInfo, Reliability
 from computemesh.models.quota import QuotaOverrides
 from computemesh.protocol.codec import from_builtins, to_builtins
@@ -75,17 +77,8 @@ class CertificateInfo:
     role: Role
     name: str
     expires: float
-    delegated: bool = False
-    """Whether it was issued to a task. Such a certificate cannot be renewed."""
     digest: str = ""
     """See `certificate_digest`. A certificate without a digest is rejected."""
-    node: str = ""
-    """The node that has the key of a delegated certificate."""
-
-    @property
-    def holders(self) -> set[str]:
-        """The names whose revocation includes this certificate."""
-        return {self.name, self.node} - {""}
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,6 +100,20 @@ class EnrolledNode:
     reliability_updated_at: float = 0.0
 
 
+@dataclass(frozen=True, slots=True)
+class ClusterRecord:
+    """A user's Dask cluster. Times are in seconds since the epoch."""
+
+    id: str
+    user: str
+    name: str
+    environment: EnvironmentSpec
+    options: ClusterOptions
+    created_at: float
+    revoked_nodes: dict[str, float] = field(default_factory=dict)
+    """The nodes that were removed from the mesh since the cluster started, with the time of the removal."""
+
+
 class ClusterState:
     """Nodes, tokens, certificates and sessions of the mesh."""
 
@@ -117,6 +124,9 @@ class ClusterState:
         self.revoked_serials: set[int] = set()
         self.sessions: dict[str, Session] = {}
         """Browser sessions by cookie hash."""
+        self.clusters: dict[str, ClusterRecord] = {}
+        self.allocations: dict[str, set[str]] = {}
+        """The nodes on which each cluster has an allocation."""
         self.quotas: dict[str, QuotaOverrides] = {}
         """The quota fields that administrators have set, by user. The default is stored under ``*``."""
 
@@ -139,7 +149,7 @@ class ClusterState:
         return tuple(
             serial
             for serial, issued in self.certificates.items()
-            if name in issued.holders and serial not in self.revoked_serials
+            if issued.name == name and serial not in self.revoked_serials
         )
 
     def get_unused_tokens(self, name: str) -> tuple[str, ...]:
@@ -159,8 +169,8 @@ class ClusterState:
         """Return the change of the allowlist that an applied record caused, if any."""
         if record.kind not in ("certificate-issued", "certificates-revoked"):
             return None
-        # The scheduler's certificate is renewed every few days. A complete list then drops the expired entries.
-        if record.kind == "certificates-revoked" or record.data["role"] == Role.SCHEDULER:
+        # A complete list drops the expired entries. Agents also get one on each connection.
+        if record.kind == "certificates-revoked" or record.data["role"] == Role.DRIVER:
             return self.allowlist()
         return AllowlistUpdate(valid={record.data["digest"]: record.data["name"]}, incremental=True)
 
@@ -173,6 +183,8 @@ class ClusterState:
             "certificates": [[str(serial), to_builtins(issued)] for serial, issued in self.certificates.items()],
             "revoked_serials": [str(serial) for serial in self.revoked_serials],
             "sessions": to_builtins(self.sessions),
+            "clusters": to_builtins(self.clusters),
+            "allocations": {cluster: sorted(nodes) for cluster, nodes in self.allocations.items()},
             "quotas": {user: dict(overrides) for user, overrides in self.quotas.items()},
         }
 
@@ -187,6 +199,8 @@ class ClusterState:
         }
         self.revoked_serials = {int(serial) for serial in snapshot["revoked_serials"]}
         self.sessions = {digest: from_builtins(session, Session) for digest, session in snapshot["sessions"].items()}
+        self.clusters = from_builtins(snapshot.get("clusters", {}), dict[str, ClusterRecord])
+        self.allocations = from_builtins(snapshot.get("allocations", {}), dict[str, set[str]])
         self.quotas = {user: dict(overrides) for user, overrides in snapshot.get("quotas", {}).items()}
 
     # One handler for each kind in STATE_CHANGES.
@@ -210,9 +224,7 @@ class ClusterState:
             Role(record.data["role"]),
             record.data["name"],
             record.data["expires"],
-            bool(record.data.get("delegated")),
             record.data.get("digest", ""),
-            record.data.get("delegated_to", ""),
         )
         self.certificates = {serial: old for serial, old in self.certificates.items() if old.expires > record.time}
         self.certificates[int(record.data["serial"])] = issued
@@ -249,6 +261,28 @@ class ClusterState:
 
     def _on_node_removed(self, record: JournalRecord) -> None:
         self.nodes.pop(record.node, None)
+        for cluster in self.clusters.values():
+            cluster.revoked_nodes[record.node] = record.time
+            self.allocations[cluster.id].discard(record.node)
+
+    def _on_cluster_started(self, record: JournalRecord) -> None:
+        cluster = from_builtins(record.data["record"], ClusterRecord)
+        self.clusters[cluster.id], self.allocations[cluster.id] = cluster, set()
+
+    def _on_cluster_updated(self, record: JournalRecord) -> None:
+        if (cluster := self.clusters.get(record.data["cluster"])) is not None:
+            changes = {name: record.data[name] for name in ("environment", "options") if name in record.data}
+            self.clusters[cluster.id] = from_builtins({**to_builtins(cluster), **changes}, ClusterRecord)
+
+    def _on_cluster_stopped(self, record: JournalRecord) -> None:
+        self.clusters.pop(record.data["cluster"], None)
+        self.allocations.pop(record.data["cluster"], None)
+
+    def _on_allocation_started(self, record: JournalRecord) -> None:
+        self.allocations.get(record.data["cluster"], set()).add(record.node)
+
+    def _on_allocation_ended(self, record: JournalRecord) -> None:
+        self.allocations.get(record.data["cluster"], set()).discard(record.node)
 
     def _on_node_info_updated(self, record: JournalRecord) -> None:
         self._update_node(record.node, info=from_builtins(record.data["info"], NodeInfo))
@@ -270,10 +304,6 @@ class ClusterState:
 
     def _on_node_availability_ended(self, record: JournalRecord) -> None:
         self._update_reliability(record, success=bool(record.data["graceful"]))
-
-    def _on_quorum_mismatch(self, record: JournalRecord) -> None:
-        # A wrong result counts as a failure of the node.
-        self._update_reliability(record, success=False)
 
     def _update_reliability(self, record: JournalRecord, success: bool) -> None:
         node = self.nodes.get(record.node)

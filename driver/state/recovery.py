@@ -100,7 +100,7 @@ def plan_recovery(home: Path, revoke: Collection[str] = ()) -> RecoveryPlan:
     retained = {
         serial: issued
         for serial, issued in state.certificates.items()
-        if issued.digest in valid and excluded.isdisjoint(issued.holders) and issued.expires > time.time()
+        if issued.digest in valid and issued.name not in excluded and issued.expires > time.time()
     }
     return RecoveryPlan(
         retained=tuple(sorted({f"{issued.role} {issued.name}" for issued in retained.values()})),

@@ -1,4 +1,4 @@
-"""Starts, finds and stops the sandboxed scheduler process.
+"""Starts, finds and stops a sandboxed scheduler process.
 
 The scheduler runs user code. The driver therefore records the process ID and the sandbox itself, and reads no file
 that the scheduler can write.
@@ -10,11 +10,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import os
 import shutil
 import signal
 import subprocess
 import tempfile
+from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import IO
@@ -23,6 +25,8 @@ import msgspec
 import psutil
 from tornado.netutil import bind_unix_socket
 
+from computemesh.driver.clusters.router import get_connections_socket
+from computemesh.environments.builder import PreparedEnvironment
 from computemesh.exceptions import ConfigurationError
 from computemesh.sandbox import scratch
 from computemesh.sandbox.layers import Layer
@@ -31,8 +35,37 @@ from computemesh.sandbox.selection import boot_id
 from computemesh.security.credentials import write_private
 from computemesh.utils.errors import log_and_suppress
 
-STATE_FILE = "scheduler.json"
-"""Name of the file in the driver's directory that describes the scheduler process."""
+CONNECTION_BACKLOG = 1024
+LINES_PER_PAUSE, OUTPUT_PAUSE = 100, 0.05
+"""The driver pauses for this many seconds after this many lines, so that a process cannot keep it busy with output."""
+
+
+@dataclass(frozen=True)
+class SchedulerSockets:
+    """The Unix sockets of one scheduler. The scheduler only inherits the bound sockets, and cannot see the paths."""
+
+    directory: Path
+    cluster: str
+
+    @property
+    def link(self) -> Path:
+        """Carries the driver's control messages."""
+        return self.directory / f"{self.cluster}.link"
+
+    @property
+    def plots(self) -> Path:
+        """Serves the Dask dashboard."""
+        return self.directory / f"{self.cluster}.plots"
+
+    @property
+    def connections(self) -> Path:
+        """Receives the connections of clients and workers from the router."""
+        return get_connections_socket(self.directory, self.cluster)
+
+    def remove(self) -> None:
+        """Delete the socket files."""
+        for path in (self.link, self.plots, self.connections):
+            path.unlink(missing_ok=True)
 
 
 @dataclass(frozen=True)
@@ -58,51 +91,31 @@ class SchedulerProcess:
 
     @classmethod
     def start(
-        cls, file: Path, sandbox: SchedulerSandbox, identity: Path, listen: str, link: Path, plots: Path
+        cls, file: Path, sandbox: SchedulerSandbox, environment: PreparedEnvironment, sockets: SchedulerSockets
     ) -> SchedulerProcess:
-        """Start a scheduler.
-
-        Parameters
-        ----------
-        file
-            Where to record the process.
-        sandbox
-            The sandbox to run it in.
-        identity
-            Directory with the scheduler's certificate and key.
-        listen
-            Dask address, such as ``tls://0.0.0.0:8791``.
-        link, plots
-            Unix socket paths for control messages and Dask's plots. The scheduler only inherits the bound sockets.
-
-        Raises
-        ------
-        OSError
-            The process or its files cannot be created.
-        """
+        """Start a scheduler, and record the process in `file`. Raise `OSError` on failure."""
         with (
             contextlib.ExitStack() as undo,
-            bind_unix_socket(str(link)) as link_socket,
-            bind_unix_socket(str(plots)) as plots_socket,
+            bind_unix_socket(str(sockets.link)) as link,
+            bind_unix_socket(str(sockets.plots)) as plots,
+            bind_unix_socket(str(sockets.connections), backlog=CONNECTION_BACKLOG) as connections,
         ):
-            work = Path(tempfile.mkdtemp(prefix="computemesh-scheduler-"))
-            undo.callback(_remove, work)
+            work = create_work_directory()
+            undo.callback(remove_work_directory, work)
             sandbox = sandbox.with_work(work)
-            _copy_identity(identity, work, sandbox.user)
-            arguments = [
-                "computemesh.scheduler_plugin.server",
-                "--link-fd", str(link_socket.fileno()),
-                "--plots-fd", str(plots_socket.fileno()),
-                "--listen", listen,
-                "--identity", str(work / "identity"),
+            command = [
+                environment.python, "-u", "-m", "computemesh.scheduler_plugin.server",
+                "--link-fd", str(link.fileno()),
+                "--plots-fd", str(plots.fileno()),
+                "--connections-fd", str(connections.fileno()),
             ]  # fmt: skip
-            child = undo.enter_context(sandbox.popen(arguments, (link_socket.fileno(), plots_socket.fileno())))
-            state = ProcessState(child.pid, _start_time(child.pid), sandbox.layer, sandbox.user, str(work))
+            child = undo.enter_context(sandbox.popen(command, (link.fileno(), plots.fileno(), connections.fileno())))
+            state = ProcessState(child.pid, get_start_time(child.pid), sandbox.layer, sandbox.user, str(work))
             # The launcher exits without its input, so a crash here leaves no unrecorded scheduler.
             write_private(file, msgspec.json.encode(state))
-            assert child.stdin is not None  # noqa: S101 - it is a pipe
-            with contextlib.suppress(BrokenPipeError), child.stdin:
-                child.stdin.write(sandbox.launcher_input)
+            # The driver's own import path could shadow the packages of a built environment.
+            inherited = "" if environment.built else sandbox.environment(os.environ).get("PYTHONPATH", "")
+            sandbox.release(child, {"PYTHONPATH": os.pathsep.join(filter(None, (*environment.pythonpath, inherited)))})
             undo.pop_all()
         return cls(file, state, child)
 
@@ -127,16 +140,12 @@ class SchedulerProcess:
     @property
     def running(self) -> bool:
         """Whether the process is alive."""
-        return _start_time(self.state.pid) == self.state.start_time != ""
+        return get_start_time(self.state.pid) == self.state.start_time != ""
 
     @property
     def stderr(self) -> IO[bytes] | None:
         """The standard error of the process; None if it was adopted."""
         return self._child.stderr if self._child else None
-
-    def update_identity(self, identity: Path) -> None:
-        """Copy the certificate and key from the directory `identity` into the sandbox."""
-        _copy_identity(identity, Path(self.state.work), self.state.user)
 
     async def wait(self) -> None:
         """Wait until the process has exited."""
@@ -165,12 +174,12 @@ class SchedulerProcess:
                     await self.wait()
         self.kill()
         await self.wait()
-        await asyncio.to_thread(_remove, Path(self.state.work))
+        await asyncio.to_thread(remove_work_directory, Path(self.state.work))
         self._file.unlink(missing_ok=True)
         return self._child.wait() if self._child else None
 
 
-def _start_time(pid: int) -> str:
+def get_start_time(pid: int) -> str:
     """Return when a process started, or an empty string if it has exited."""
     try:
         if psutil.LINUX:
@@ -190,18 +199,36 @@ def _check_owner(work: Path) -> None:
         raise PermissionError(f"{work} belongs to another user")
 
 
-def _copy_identity(source: Path, work: Path, user: int | None) -> None:
-    _check_owner(work)
-    for name in ("ca.crt", "own.key", "own.crt", "identity.json"):
-        target = work / "identity" / name
-        write_private(target, (source / name).read_bytes())
-        if user is not None:
-            os.chown(target, user, user, follow_symlinks=False)
+def create_work_directory() -> Path:
+    """Create the temporary directory of a sandbox."""
+    return Path(tempfile.mkdtemp(prefix="computemesh-scheduler-"))
 
 
-def _remove(work: Path) -> None:
+def remove_work_directory(work: Path) -> None:
+    """Remove the result of `create_work_directory`."""
     # Leftovers must not prevent a restart: the next scheduler gets a new directory.
     with log_and_suppress(OSError, RecursionError):
         _check_owner(work)
         scratch.remove(work)
         shutil.rmtree(work)
+
+
+async def read_lines(pipe: IO[bytes] | None) -> AsyncIterator[str]:
+    """Yield the lines of a process's output at a limited rate. The start of a line above 64 KiB is lost."""
+    if pipe is None:
+        return
+    stream = asyncio.StreamReader()
+    transport, _ = await asyncio.get_running_loop().connect_read_pipe(
+        lambda: asyncio.StreamReaderProtocol(stream), pipe
+    )
+    with contextlib.closing(transport):
+        for count in itertools.count(1):
+            try:
+                line = await stream.readline()
+            except ValueError:
+                line = await stream.read(65536)
+            if not line:
+                return
+            yield line.decode(errors="replace").rstrip()
+            if count % LINES_PER_PAUSE == 0:
+                await asyncio.sleep(OUTPUT_PAUSE)

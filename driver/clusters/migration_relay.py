@@ -1,4 +1,4 @@
-"""Relays migration and snapshot messages between the scheduler and the agents. The scheduler makes all decisions."""
+"""Relays migration and snapshot messages between a scheduler and the agents. The scheduler makes all decisions."""
 
 from __future__ import annotations
 
@@ -29,16 +29,19 @@ MAX_PENDING_MESSAGES = 100
 class MigrationRelay:
     """Translates scheduler requests into agent commands, and forwards the agents' status messages.
 
-    `get_migration_address` returns an empty string for a node that accepts no migrations. `send_to_agent` returns
-    whether the agent is connected.
+    `get_migration_address` returns an empty string for a node that accepts no migrations of `cluster`.
+    `send_to_agent` returns whether the agent is connected. Every command is limited to `cluster`.
     """
 
     def __init__(
         self,
+        cluster: str,
         get_migration_address: Callable[[str], str],
         send_to_agent: Callable[[str, Message], bool],
         send_to_scheduler: Callable[[MigrationStatusRelay], None],
+        is_enrolled: Callable[[str], bool],
     ) -> None:
+        self._cluster, self._is_enrolled = cluster, is_enrolled
         self._get_migration_address = get_migration_address
         self._send_to_agent, self._send_to_scheduler = send_to_agent, send_to_scheduler
         self._pending: dict[str, list[Message]] = {}
@@ -51,21 +54,26 @@ class MigrationRelay:
                 self._start_migration(message)
             case ResolveMigrationRequest():
                 self._send_or_queue(
-                    message.node, MigrationResolved(transfer_id=message.transfer_id, resume=message.resume)
+                    message.node,
+                    MigrationResolved(cluster=self._cluster, transfer_id=message.transfer_id, resume=message.resume),
                 )
             case SnapshotRequest():
                 self._start_snapshot(message)
             case PruneSnapshotsRequest():
-                self._send_or_queue(message.node, PruneSnapshots(name=message.name, keep=message.keep))
+                self._send_or_queue(
+                    message.node, PruneSnapshots(cluster=self._cluster, name=message.name, keep=message.keep)
+                )
 
     def _send_or_queue(self, node: str, message: Message) -> None:
-        if not self._send_to_agent(node, message):
+        if not self._send_to_agent(node, message) and self._is_enrolled(node):
             self._pending[node] = [*self._pending.get(node, ())[-MAX_PENDING_MESSAGES:], message]
 
     def _start_migration(self, request: MigrationRequest) -> None:
         transfer_id, target = request.transfer_id, request.target
         address = self._get_migration_address(target)
-        prepare = PrepareMigration(transfer_id=transfer_id, name=request.name, source=request.source)
+        prepare = PrepareMigration(
+            cluster=self._cluster, transfer_id=transfer_id, name=request.name, source=request.source
+        )
         # Notify the target first, because it rejects unannounced transfers.
         if not address or not self._send_to_agent(target, prepare):
             self._report_failure(transfer_id, target, "is not accepting migrations")
@@ -74,6 +82,7 @@ class MigrationRelay:
 
     def _build_start_message(self, request: MigrationRequest, address: str) -> StartMigration:
         return StartMigration(
+            cluster=self._cluster,
             transfer_id=request.transfer_id,
             name=request.name,
             destination=address,
@@ -84,13 +93,15 @@ class MigrationRelay:
     def _start_snapshot(self, request: SnapshotRequest) -> None:
         transfer_id, name, target = request.transfer_id, request.name, request.target
         address = self._get_migration_address(target) if target else ""
-        prepare = PrepareMigration(transfer_id=transfer_id, name=name, source=request.source, snapshot_only=True)
+        prepare = PrepareMigration(
+            cluster=self._cluster, transfer_id=transfer_id, name=name, source=request.source, snapshot_only=True
+        )
         if address and not self._send_to_agent(target, prepare):
             address = ""
         if target and not address:
             # The snapshot is still taken, without a replica.
             self._report_failure(transfer_id, target, "is not connected")
-        command = TakeSnapshot(transfer_id=transfer_id, name=name, destination=address)
+        command = TakeSnapshot(cluster=self._cluster, transfer_id=transfer_id, name=name, destination=address)
         if not self._send_to_agent(request.source, command):
             self._report_failure(transfer_id, request.source, "is not connected")
 
@@ -115,4 +126,6 @@ class MigrationRelay:
         """Discard all queued messages and snapshots, because a new scheduler has no record of them."""
         self._pending.clear()
         for node in nodes:
-            self._send_or_queue(node, PruneSnapshots(name="", keep=()))  # an empty name matches all processes
+            self._send_or_queue(
+                node, PruneSnapshots(cluster=self._cluster, name="", keep=())
+            )  # an empty name matches all processes

@@ -1,0 +1,1 @@
+"""The users' Dask clusters and their scheduler processes."""

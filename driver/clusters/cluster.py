@@ -1,0 +1,419 @@
+"""One user's cluster: its environment, scheduler, certificates and allocations."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import math
+import shutil
+import time
+from collections import deque
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any
+
+from computemesh import config
+from computemesh.driver.auth.tokens import RateLimiter
+from computemesh.driver.clusters.migration_relay import MigrationRelay
+from computemesh.driver.clusters.node_views import NodeOverlay, NodeViews
+from computemesh.driver.clusters.process import SchedulerSockets
+from computemesh.driver.clusters.sandboxes import SchedulerSandboxes
+from computemesh.driver.clusters.supervisor import SchedulerCallbacks, SchedulerStartError, SchedulerSupervisor
+from computemesh.driver.nodes.registry import ConnectedAgents
+from computemesh.driver.nodes.service import NodeService
+from computemesh.driver.state.event_kinds import resolve_scheduler_kind
+from computemesh.driver.state.event_log import EventLog
+from computemesh.driver.state.model import ClusterRecord
+from computemesh.environments.builder import EnvironmentBuilder, EnvironmentBuildError
+from computemesh.models.clusters import (
+    AllocationState,
+    AllocationStatus,
+    ClusterCredentials,
+    ClusterInfo,
+    ClusterPhase,
+)
+from computemesh.models.environment import EnvironmentSpec
+from computemesh.models.node import Node
+from computemesh.net.address import format_address
+from computemesh.protocol.base import Message
+from computemesh.protocol.codec import to_builtins
+from computemesh.protocol.scheduler import (
+    AllocationNotice,
+    ConfigureScheduler,
+    DemandReport,
+    SchedulerEvent,
+    SchedulerRequest,
+    SchedulerStarted,
+    TransferRequest,
+    WorkerUpdate,
+)
+from computemesh.security.certificates import Role, certificate_pem
+from computemesh.security.cluster_authority import ClusterAuthority
+from computemesh.security.credentials import write_private
+
+logger = logging.getLogger(__name__)
+
+MAX_LOG_LINES, MAX_LINE_LENGTH = 1000, 2000
+MAX_EVENTS_PER_MINUTE = 600
+"""Limit for the journal records that one cluster's scheduler and workers can cause."""
+MAX_EVENT_SIZE = 2**14
+"""Characters."""
+
+
+@dataclass(frozen=True)
+class ClusterContext:
+    """The settings and services that all clusters share."""
+
+    directory: Path
+    """Has a subdirectory for each cluster, with its CA and the record of its scheduler process."""
+    sockets: Path
+    host: str
+    """The driver's advertised host name or address."""
+    port: int
+    """The port through which all schedulers are reached."""
+    sandboxes: SchedulerSandboxes
+    builder: EnvironmentBuilder
+    log: logging.Logger
+    """Receives the output of all schedulers."""
+    events: EventLog
+    nodes: NodeService
+    connections: ConnectedAgents
+    changed: asyncio.Event = field(default_factory=asyncio.Event)
+    """Set when the allocator must run again."""
+
+
+@dataclass
+class Allocation:
+    """The driver's record of a cluster's share of one node. Times are monotonic."""
+
+    slots: int = 0
+    needed_at: float = field(default_factory=time.monotonic)
+    """When the cluster last had a use for this worker."""
+    configured_at: float = -math.inf
+    """When the agent was last sent the configuration and a new certificate."""
+    unreachable: str = ""
+    """Why the driver cannot connect to the worker, or empty if it can."""
+    speed: float = 0.0  # see `Node.speed`
+
+
+@dataclass(frozen=True)
+class NodeFailure:
+    """Why a node cannot run a cluster's worker, and the monotonic time of the failure."""
+
+    reason: str
+    time: float
+
+
+class Cluster:
+    """The runtime state of the cluster that `record` describes. `run` starts its scheduler."""
+
+    def __init__(self, record: ClusterRecord, context: ClusterContext) -> None:
+        self.id, self.user = record.id, record.user
+        self._record, self._context = record, context
+        self._directory = context.directory / self.id
+        self._authority = _open_authority(self.id, self._directory / "authority.pem")
+        self.certificate_lifetime = config.get_seconds("clusters.certificate-lifetime")
+        self.supervisor = SchedulerSupervisor(
+            SchedulerSockets(context.sockets, self.id),
+            self._directory / "scheduler.json",
+            SchedulerCallbacks(self.configure_scheduler, self._handle_message, self._handle_death, self._log),
+        )
+        self.allocations = {node: Allocation() for node in context.events.state.allocations.get(self.id, ())}
+        self.migrations = MigrationRelay(
+            self.id,
+            lambda node: context.nodes.registry.runtime(node).migration_address if node in self.allocations else "",
+            context.connections.send,
+            self.supervisor.send,
+            lambda node: node in context.events.state.nodes,
+        )
+        self.failed_nodes: dict[str, NodeFailure] = {}
+        self.demand = DemandReport()
+        self.notice = AllocationNotice()
+        self.scheduler_starts = 0
+        self.requested_at = time.monotonic()
+        """When a client last asked for this cluster."""
+        self.used_at = time.monotonic()
+        """When the cluster last had a client or work."""
+        self.configured_at = time.monotonic()
+        """When the scheduler was last sent a new certificate."""
+        self.accepts_workers = False
+        """Whether the scheduler's environment is ready. Connections wait while the scheduler process starts."""
+        self.failed = False
+        self.requested_environment = record.environment
+        """Differs from the recorded environment until the scheduler has the added packages."""
+        self._error = self._progress = ""
+        self._views = NodeViews({})
+        self._logs: deque[str] = deque(maxlen=MAX_LOG_LINES)
+        self._event_limiter = RateLimiter(MAX_EVENTS_PER_MINUTE)
+        self._environment_requested = asyncio.Event()
+        self._settled = asyncio.Event()
+
+    @property
+    def record(self) -> ClusterRecord:
+        """The durable state. A stopped cluster keeps its last state."""
+        self._record = self._context.events.state.clusters.get(self.id, self._record)
+        return self._record
+
+    @property
+    def running(self) -> bool:
+        """Whether the scheduler accepts connections."""
+        return self.supervisor.started
+
+    @property
+    def plots_socket(self) -> Path:
+        """The Unix socket of the Dask dashboard."""
+        return self.supervisor.sockets.plots
+
+    @property
+    def authority_pem(self) -> str:
+        """The certificate of the cluster's CA."""
+        return certificate_pem(self._authority.certificate).decode()
+
+    @property
+    def in_use(self) -> bool:
+        """Whether the cluster is being built, has clients, or has work that must outlive its clients."""
+        return bool(self.demand.clients or self.demand.retained or not (self.running or self.failed))
+
+    def get_status(self, node: str) -> AllocationStatus:
+        """Return the agent's last report on this cluster's allocation."""
+        status = self._context.nodes.registry.runtime(node).allocations.get(self.id) or AllocationStatus(self.id)
+        allocation = self.allocations.get(node)
+        if allocation is not None and allocation.unreachable:
+            return replace(status, error=f"The worker cannot be reached: {allocation.unreachable}")
+        return status
+
+    def describe(self) -> ClusterInfo:
+        """Return the current state for users."""
+        record = self.record
+        phase = ClusterPhase.RUNNING if self.running else ClusterPhase.STARTING
+        return ClusterInfo(
+            id=self.id,
+            user=self.user,
+            name=record.name,
+            phase=ClusterPhase.FAILED if self.failed else phase,
+            options=record.options,
+            created_at=record.created_at,
+            scheduler_starts=self.scheduler_starts,
+            python=record.environment.python,
+            environment=self.requested_environment.digest,
+            scheduler_environment=record.environment.digest if self.accepts_workers else "",
+            progress=self._progress,
+            error=self._error,
+            allocations={node: self.get_status(node) for node in sorted(self.allocations)},
+            failed_nodes={node: failure.reason for node, failure in sorted(self.failed_nodes.items())},
+            slots=sum(allocation.slots for allocation in self.allocations.values()),
+            demand=sum(group.tasks * group.slots for group in self.demand.demand),
+            clients=self.demand.clients,
+            waiting_reason=self.notice.error or self.notice.waiting_reason,
+        )
+
+    def get_logs(self, count: int) -> list[str]:
+        """Return the last lines from the scheduler and its environment builds."""
+        return list(self._logs)[-count:] if count else []
+
+    def issue_credentials(self, role: Role, name: str, host: str = "") -> ClusterCredentials:
+        """Issue a certificate to a holder that reaches the driver at `host`, by default its advertised address."""
+        address = "tls://" + format_address(host or self._context.host, self._context.port)
+        return self._authority.issue(role, name, address, self.certificate_lifetime)
+
+    async def request(
+        self, method: str, argument: str = "", timeout: float = 10.0, seconds: float = 0, node: str = ""
+    ) -> dict[str, Any]:
+        """Send a `SchedulerRequest`, and wait up to `timeout` seconds for the response, which is untrusted.
+
+        Raises
+        ------
+        RequestRejectedError
+            If the scheduler is restarting, times out or returns an error.
+        """
+        request = SchedulerRequest(method=method, argument=argument, seconds=seconds, node=node)
+        return await self.supervisor.request(request, timeout)
+
+    def request_environment(self, environment: EnvironmentSpec) -> None:
+        """Install added packages for the scheduler, and then on the nodes."""
+        self.used_at = self.requested_at = time.monotonic()
+        self._error = ""
+        self._context.changed.set()
+        if environment != self.requested_environment:
+            self.requested_environment = environment
+            self._environment_requested.set()
+            self._update_settled()
+
+    async def wait_until_settled(self, timeout: float) -> None:
+        """Wait up to `timeout` seconds while the scheduler is starting or packages are being installed for it."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(timeout):
+                await self._settled.wait()
+
+    async def run(self) -> None:
+        """Build the environment and run the scheduler. Return after a client's shutdown, or a failure."""
+        try:
+            environment = await self._context.builder.prepare(
+                self.user, self.id, self.record.environment, self._report_progress
+            )
+            self._progress, self.accepts_workers = "", True
+            self._context.changed.set()
+            updates = asyncio.create_task(self._install_packages())
+            try:
+                await self.supervisor.run(self._context.sandboxes.get(self.user, environment.readable), environment)
+            finally:
+                updates.cancel()
+        except (EnvironmentBuildError, OSError) as error:
+            self._fail(f"The driver cannot build the environment for the scheduler: {error}")
+        except SchedulerStartError as error:
+            self._fail("\n".join([f"The scheduler failed to start ({error}). Its log ends with:", *self.get_logs(5)]))
+
+    async def close(self) -> None:
+        """Remove the cluster's files. `run` must have ended."""
+        self._settled.set()
+        await self.supervisor.close()
+        self._context.builder.release(self.id)
+        shutil.rmtree(self._directory, ignore_errors=True)
+
+    def configure_scheduler(self) -> None:
+        """Send the scheduler a new certificate, the revoked nodes and the digest of its environment."""
+        self.configured_at = time.monotonic()
+        self.supervisor.send(
+            ConfigureScheduler(
+                user=self.user,
+                credentials=self.issue_credentials(Role.SCHEDULER, self.id),
+                revoked_nodes=self.record.revoked_nodes,
+                environment=self.record.environment.digest,
+            )
+        )
+
+    def reconfigure(self) -> None:
+        """Send a changed environment or list of revoked nodes to the scheduler and the agents."""
+        self.configure_scheduler()
+        for allocation in self.allocations.values():
+            allocation.configured_at = -math.inf
+        self._context.changed.set()
+
+    def set_notice(self, notice: AllocationNotice) -> None:
+        """Tell the scheduler why the cluster lacks slots."""
+        if notice != self.notice:
+            self.notice = notice
+            self.supervisor.send(notice)
+
+    def sync_nodes(self, nodes: Iterable[Node], is_outside_pools: Callable[[str], bool]) -> None:
+        """Send the scheduler the changes in its view of the nodes."""
+        if not self.running or self.supervisor.congested:
+            return
+        overlays = {node: self._build_overlay(node, allocation) for node, allocation in self.allocations.items()}
+        for node, failure in self.failed_nodes.items():
+            overlays[node] = NodeOverlay(rejection_reason=f"cannot run your environment: {failure.reason}")
+        if self.record.options.pools:
+            outside = NodeOverlay(rejection_reason="is not in a pool of this cluster")
+            overlays |= {node: outside for node in self._context.events.state.nodes if is_outside_pools(node)}
+        if (message := self._views.update(nodes, overlays, time.monotonic())) is not None:
+            self.supervisor.send(message)
+
+    def record_event(self, kind: str, text: str, node: str = "", **data: object) -> None:
+        """Record an event that only the cluster's user and administrators can see."""
+        self._context.events.record(kind, text, node, **{**data, "cluster": self.id, "user": self.user})
+
+    def record_untrusted_event(self, kind: str, text: str, node: str, data: dict[str, object]) -> None:
+        """Record an event from the scheduler or a worker, unless the cluster has caused too many or it is too large."""
+        if len(text) + len(repr(data)) <= MAX_EVENT_SIZE and self._event_limiter.acquire("", time.monotonic()):
+            self.record_event(kind, text, node if node in self._context.events.state.nodes else "", **data)
+
+    def _build_overlay(self, node: str, allocation: Allocation) -> NodeOverlay:
+        status = self.get_status(node)
+        return NodeOverlay(
+            worker=status.worker,
+            slots=allocation.slots,
+            preempting=status.state is AllocationState.PREEMPTING,
+            rejection_reason=f"cannot be reached: {allocation.unreachable}" if allocation.unreachable else "",
+            speed=allocation.speed,
+        )
+
+    async def _install_packages(self) -> None:
+        """Update the scheduler's environment. Nodes get only an environment that the driver could build."""
+        while True:
+            await self._environment_requested.wait()
+            self._environment_requested.clear()
+            environment = self.requested_environment
+            try:
+                await self._context.builder.prepare(self.user, self.id, environment, self._report_progress)
+            except (EnvironmentBuildError, OSError) as error:
+                self._error = f"The driver cannot install the added packages for the scheduler: {error}"
+                self.requested_environment = self.record.environment
+                self._environment_requested.clear()
+            else:
+                text = f"Packages were added to cluster {self.id}"
+                self.record_event("cluster-updated", text, environment=to_builtins(environment))
+                self._views.set_packages(self._get_packages())
+                self.failed_nodes.clear()
+                self.reconfigure()
+            self._progress = ""
+            self._update_settled()
+
+    def _get_packages(self) -> dict[str, str]:
+        return {package.name: package.version for package in self.record.environment.packages}
+
+    def _update_settled(self) -> None:
+        if self.failed or (self.running and self.requested_environment == self.record.environment):
+            self._settled.set()
+        else:
+            self._settled.clear()
+
+    def _fail(self, error: str) -> None:
+        self.failed, self.accepts_workers, self._error, self._progress = True, False, error, ""
+        self.record_event("cluster-failed", f"Cluster {self.id} failed. {error}")
+        self._update_settled()
+        self._context.changed.set()
+
+    def _report_progress(self, text: str) -> None:
+        self._progress = text[:MAX_LINE_LENGTH]
+        self._log(text)
+
+    def _log(self, text: str) -> None:
+        for line in text.splitlines()[:MAX_LOG_LINES]:
+            self._logs.append(line[:MAX_LINE_LENGTH])
+            self._context.log.info("%s: %s", self.id, self._logs[-1])
+
+    def _handle_message(self, message: Message) -> None:
+        if isinstance(message, SchedulerStarted):
+            self._handle_start(message)
+        elif isinstance(message, DemandReport):
+            self.demand, self.used_at = message, time.monotonic()
+            self._context.changed.set()
+        elif isinstance(message, SchedulerEvent):
+            if kind := resolve_scheduler_kind(message.kind, message.data):
+                self.record_untrusted_event(kind, message.text, message.node, message.data)
+            else:
+                logger.debug("Dropped an event that a scheduler may not report: %.80r", message.kind)
+        elif isinstance(message, WorkerUpdate):
+            if (allocation := self.allocations.get(message.node)) is not None:
+                allocation.speed = message.speed or allocation.speed
+        elif isinstance(message, TransferRequest):
+            self.migrations.handle_scheduler_message(message)
+
+    def _handle_start(self, message: SchedulerStarted) -> None:
+        self.scheduler_starts += 1
+        self.used_at = time.monotonic()
+        self._views = NodeViews(self._get_packages(), adopted=message.orphaned)
+        if not message.orphaned and self.scheduler_starts > 1:
+            self.migrations.reset(self.allocations)
+        self.supervisor.send(self.notice)
+        verb = "was adopted from the previous driver with its running tasks" if message.orphaned else "started"
+        self.record_event("scheduler-started", f"The scheduler of cluster {self.id} {verb}")
+        self._update_settled()
+        self._context.changed.set()
+
+    def _handle_death(self, cause: str) -> None:
+        self.demand = DemandReport()
+        self._update_settled()
+        text = f"The scheduler of cluster {self.id} exited with {cause} and will be restarted"
+        self._log(text)
+        self.record_event("scheduler-died", text)
+
+
+def _open_authority(cluster: str, file: Path) -> ClusterAuthority:
+    with contextlib.suppress(FileNotFoundError, ValueError):
+        return ClusterAuthority.from_pem(cluster, file.read_bytes())
+    authority = ClusterAuthority.create(cluster)
+    write_private(file, authority.to_pem())
+    return authority

@@ -1,0 +1,112 @@
+"""Routes the connections on the scheduler port to the clusters' schedulers, by TLS server name (SNI, RFC 6066).
+
+The router only peeks at the ClientHello, and passes the socket itself to the scheduler. It has no keys and copies no
+data. It is a separate process, so that schedulers stay reachable after a driver crash.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import contextlib
+import re
+import socket
+import ssl
+import sys
+from pathlib import Path
+
+CLUSTER_ID_PATTERN = re.compile(r"[a-z0-9][a-z0-9-]{0,62}")
+HANDSHAKE_TIMEOUT = 10.0
+"""Seconds for a client to send its ClientHello."""
+MAX_HELLO_SIZE = 2**14 + 5
+"""Bytes in the largest TLS record."""
+RETRY_INTERVAL = 0.02
+
+
+def get_connections_socket(directory: Path, cluster: str) -> Path:
+    """Return the Unix socket on which the scheduler of `cluster` receives connections."""
+    return directory / f"{cluster}.connections"
+
+
+def parse_server_name(data: bytes) -> str | None:
+    """Return the server name in a ClientHello. Return None if `data` is incomplete, and ``""`` if it has no name."""
+    names: list[str] = []
+
+    def record_name(_connection: object, name: str | None, _context: object) -> int:
+        names.append(name or "")
+        return ssl.ALERT_DESCRIPTION_HANDSHAKE_FAILURE
+
+    context, incoming = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.MemoryBIO()
+    context.sni_callback = record_name
+    incoming.write(data)
+    try:
+        context.wrap_bio(incoming, ssl.MemoryBIO(), server_side=True).do_handshake()
+    except ssl.SSLWantReadError:
+        return None
+    except ssl.SSLError:
+        pass
+    return names[0] if names else ""
+
+
+async def _wait_until_readable(connection: socket.socket) -> None:
+    loop, readable = asyncio.get_running_loop(), asyncio.Event()
+    loop.add_reader(connection, readable.set)
+    try:
+        await readable.wait()
+    finally:
+        loop.remove_reader(connection)
+
+
+async def _route(connection: socket.socket, directory: Path) -> None:
+    """Pass `connection` to its scheduler. Close it if there is none."""
+    with connection, contextlib.suppress(OSError):
+        async with asyncio.timeout(HANDSHAKE_TIMEOUT):
+            await _wait_until_readable(connection)
+            while data := connection.recv(MAX_HELLO_SIZE, socket.MSG_PEEK):
+                if (name := parse_server_name(data)) is not None:
+                    break
+                await asyncio.sleep(RETRY_INTERVAL)  # the socket stays readable, because the data was not consumed
+        if data and name and CLUSTER_ID_PATTERN.fullmatch(name):
+            with socket.socket(socket.AF_UNIX) as scheduler:
+                # A scheduler that accepts no connections must not block the other clusters.
+                scheduler.setblocking(False)
+                scheduler.connect(str(get_connections_socket(directory, name)))
+                socket.send_fds(scheduler, [b"c"], [connection.fileno()])
+
+
+async def serve(listener: socket.socket, directory: Path) -> None:
+    """Route the connections of a listening socket until cancelled."""
+    listener.setblocking(False)
+    async with asyncio.TaskGroup() as routes:
+        while True:
+            try:
+                connection, _ = await asyncio.get_running_loop().sock_accept(listener)
+            except OSError:  # for example, too many open files
+                await asyncio.sleep(RETRY_INTERVAL)
+            else:
+                routes.create_task(_route(connection, directory))
+
+
+async def _run(listeners: list[int], directory: Path, orphan_timeout: float) -> None:
+    servers = [asyncio.create_task(serve(socket.socket(fileno=fd), directory)) for fd in listeners]
+    await asyncio.to_thread(sys.stdin.read)  # returns when the driver exits
+    await asyncio.wait(servers, timeout=orphan_timeout)
+
+
+def _main() -> None:
+    import resource
+
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("directory", type=Path, help="directory of the schedulers' sockets")
+    parser.add_argument("orphan_timeout", type=float, help="seconds to continue after standard input has closed")
+    parser.add_argument("listeners", type=int, nargs="+", help="descriptors of the listening sockets")
+    args = parser.parse_args()
+    # Sockets that a scheduler has not received yet count toward this limit.
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    with contextlib.suppress(ValueError, OSError):
+        resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
+    asyncio.run(_run(args.listeners, args.directory, args.orphan_timeout))
+
+
+if __name__ == "__main__":
+    _main()

@@ -1,0 +1,53 @@
+"""Keeps the router process running. See `computemesh.driver.clusters.router`."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import os
+import signal
+import socket
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+
+from computemesh import config
+from computemesh.driver.clusters.process import get_start_time
+from computemesh.security.credentials import write_private
+
+logger = logging.getLogger(__name__)
+
+RESTART_DELAY = 1.0
+
+
+async def stop_previous_router(state_file: Path) -> None:
+    """Kill the router that a crashed driver left behind, so that its port is free."""
+    with contextlib.suppress(OSError, ValueError):
+        pid, _, start_time = state_file.read_text("ascii").partition(" ")  # noqa: ASYNC240 - only at startup
+        while start_time and get_start_time(int(pid)) == start_time:
+            os.kill(int(pid), signal.SIGKILL)
+            await asyncio.sleep(0.01)
+
+
+async def run_router(listeners: Sequence[socket.socket], directory: Path, state_file: Path) -> None:
+    """Run the router on `listeners` until cancelled. `directory` contains the schedulers' sockets."""
+    fds = [listener.fileno() for listener in listeners]
+    arguments = [str(directory), str(config.get_seconds("driver.scheduler-orphan-timeout")), *map(str, fds)]
+    while True:
+        process = await asyncio.create_subprocess_exec(
+            *(sys.executable, "-m", "computemesh.driver.clusters.router", *arguments),
+            stdin=asyncio.subprocess.PIPE,
+            stdout=asyncio.subprocess.DEVNULL,
+            stderr=asyncio.subprocess.DEVNULL,  # a pipe that is inherited from the driver would stay open after a crash
+            pass_fds=fds,
+            start_new_session=True,
+        )
+        try:
+            write_private(state_file, f"{process.pid} {get_start_time(process.pid)}".encode())
+            logger.error("The router exited with status %d and will be restarted", await process.wait())
+        finally:
+            with contextlib.suppress(ProcessLookupError):
+                process.kill()
+            await process.wait()
+        await asyncio.sleep(RESTART_DELAY)

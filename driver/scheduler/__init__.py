@@ -1,1 +1,0 @@
-"""Supervision of the Dask scheduler process."""
