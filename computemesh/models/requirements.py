@@ -55,6 +55,8 @@ class Requirement:
     """A pool (a named group of nodes) that the node must belong to."""
     packages: tuple[str, ...] = ()
     """PEP 508 requirements, such as ``torch>=2.4``."""
+    nodes: tuple[str, ...] = ()
+    """Names of the nodes on which the task may run. Unlike Dask's ``workers``, these need not have a worker yet."""
 
     def __bool__(self) -> bool:
         return self != NO_REQUIREMENT
@@ -65,8 +67,8 @@ class Requirement:
         spec = {name: value for name, value in items if value != getattr(NO_REQUIREMENT, name)}
         if "cuda" in spec:
             spec["cuda"] = "{}.{}".format(*spec["cuda"])
-        if "packages" in spec:
-            spec["packages"] = list(spec["packages"])
+        for name in spec.keys() & {"packages", "nodes"}:
+            spec[name] = list(spec[name])
         return spec
 
 
@@ -97,6 +99,7 @@ def parse_requirement(spec: Mapping[str, object]) -> Requirement:
         "battery": _parse_percent,
         "pool": _parse_pool,
         "packages": _parse_packages,
+        "nodes": _parse_nodes,
     }
     return Requirement(**{name: parsers[name](name, value) for name, value in spec.items() if value is not None})
 
@@ -107,17 +110,23 @@ def merge_requirements(first: Requirement, second: Requirement) -> Requirement:
     Raises
     ------
     InvalidRequirementError
-        If the tasks require different pools.
+        If the tasks require different pools, or have no node in common.
     """
     if first.pool and second.pool and first.pool != second.pool:
         raise InvalidRequirementError(
             f"Dask fused tasks that require different pools, {first.pool!r} and {second.pool!r}. "
             "Compute them separately or use the same pool for both."
         )
-    numeric_fields = (name for name in REQUIREMENT_FIELDS if name not in ("pool", "packages"))
+    nodes = tuple(name for name in first.nodes or second.nodes if not second.nodes or name in second.nodes)
+    if first.nodes and not nodes:
+        raise InvalidRequirementError(
+            f"Dask fused tasks that require different nodes, {list(first.nodes)} and {list(second.nodes)}. "
+            "Compute them separately or allow a common node."
+        )
+    numeric_fields = (name for name in REQUIREMENT_FIELDS if name not in ("pool", "packages", "nodes"))
     maxima = {name: max(getattr(first, name), getattr(second, name)) for name in numeric_fields}
     packages = tuple(sorted({*first.packages, *second.packages}))
-    return Requirement(**maxima, pool=first.pool or second.pool, packages=packages)
+    return Requirement(**maxima, pool=first.pool or second.pool, packages=packages, nodes=nodes)
 
 
 def invalid_value_error(name: str, value: object, expected: str) -> InvalidRequirementError:
@@ -185,6 +194,13 @@ def _parse_pool(name: str, value: object) -> str:
     if not isinstance(value, str) or not re.fullmatch(r"[a-z0-9][a-z0-9._-]*", value):
         raise invalid_value_error(name, value, "a lowercase pool name, such as 'gpu' or 'night'")
     return value
+
+
+def _parse_nodes(name: str, value: object) -> tuple[str, ...]:
+    names = [value] if isinstance(value, str) else list(value) if isinstance(value, Iterable) else []
+    if not names or not all(isinstance(item, str) and item for item in names):
+        raise invalid_value_error(name, value, "a list of node names, such as ['desk', 'rack']")
+    return tuple(sorted(set(names)))
 
 
 def _parse_packages(name: str, value: object) -> tuple[str, ...]:

@@ -88,6 +88,8 @@ def unmet_requirements(requirement: Requirement, node: Node) -> tuple[str, ...]:
         reasons.append(f"has {charge:.0f} % of {requirement.battery:.0f} % battery")
     if requirement.pool and requirement.pool not in info.pools:
         reasons.append(f"is not in pool {requirement.pool!r}")
+    if requirement.nodes and info.name not in requirement.nodes:
+        reasons.append("is not one of the requested nodes")
     reasons.extend(_unmet_packages(requirement.packages, info.packages))
     return tuple(reasons)
 

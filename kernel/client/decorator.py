@@ -215,6 +215,7 @@ def task(
     battery: float | str | None = None,
     pool: str | None = None,
     packages: str | Iterable[str] | None = None,
+    nodes: str | Iterable[str] | None = None,
     replicas: int | None = None,
     quorum: int | None = None,
     agree: Callable[[Any, Any], object] | None = None,
@@ -253,6 +254,8 @@ def task(
         A pool that the node must belong to.
     packages : str or iterable of str, optional
         Python packages that the node must have, such as ``["torch>=2.4"]``.
+    nodes : str or iterable of str, optional
+        Names of the nodes on which the task may run.
     replicas : int, default 1
         Number of nodes that run the task concurrently, up to 16. The first result is used.
     quorum : int, default 1

@@ -23,6 +23,7 @@ class TaskKeywords(TypedDict, total=False):
     battery: float | str | None
     pool: str | None
     packages: str | Iterable[str] | None
+    nodes: str | Iterable[str] | None
     replicas: int | None
     quorum: int | None
     agree: Callable[[Any, Any], object] | None
