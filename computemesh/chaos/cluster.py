@@ -26,6 +26,8 @@ SETTINGS = {
     "DASK_DISTRIBUTED__WORKER__VALIDATE": "True",
     # Injected faults kill workers more often than Dask normally allows for one task.
     "DASK_DISTRIBUTED__SCHEDULER__ALLOWED_FAILURES": "1000",
+    # Faults and the check for recovery need a worker on every node, whatever the workloads demand.
+    "DASK_COMPUTEMESH__CLUSTERS__WARM_WORKERS": "1000",
 }
 
 

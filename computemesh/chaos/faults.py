@@ -119,7 +119,7 @@ def fill_disk(mesh: ChaosMesh, node: str, variant: str, client: Client) -> Itera
 @contextmanager
 def exhaust_memory(mesh: ChaosMesh, node: str, variant: str, client: Client) -> Iterator[str]:
     """Start a process in the sandbox that exceeds the memory limit, and check that the node kills it."""
-    (worker,) = mesh.wait_for_nodes(node)
+    (worker,) = mesh.wait_for_workers(node)
     client.run(start_hog, HOG_MEMORY, workers=[worker])
     try:
         yield f"allocating {HOG_MEMORY / 1e9:.1f} GB with a limit of {NODE_MEMORY / 1e9:g} GB"

@@ -171,7 +171,7 @@ class ChaosRunner:
                 self._emit(injection.fault, node, f"{description}, for {injection.duration:g} s")
                 time.sleep(injection.duration)
             end = time.monotonic()
-            self._mesh.wait_for_nodes(node, timeout=RECOVERY_TIMEOUT)
+            self._mesh.wait_for_workers(node, timeout=RECOVERY_TIMEOUT)
             self._emit(injection.fault, node, f"reverted; node recovered after {time.monotonic() - end:.1f} s")
             survived = True
         except (ComputeMeshError, ProcessExitedError, OSError, subprocess.SubprocessError) as error:

@@ -120,6 +120,7 @@ class MeshCluster(Cluster):
         super().__init__(name=name, quiet=True)  # type: ignore[no-untyped-call]
         self._clients: weakref.WeakSet[MeshClient] = weakref.WeakSet()
         self._client: MeshClient | None = None
+        self._other_clients: dict[str, MeshClient] = {}  # By the ID of another cluster of this user.
         self._dashboard_url = ""
         self._next_widget_refresh = 0.0
         self._pid = os.getpid()
@@ -214,11 +215,22 @@ class MeshCluster(Cluster):
         :meta private:
         """
         self._check_open()
-        if restart or self._session.is_stopped(self.id):
+        if restart or self._session.explain_stop(self.id):
             self._session.start()
         client = connect_to_cluster(self.security, self._session)
         client.cluster = self
         self._clients.add(client)
+        return client
+
+    def get_other_client(self, security: ClusterSecurity) -> MeshClient:
+        """Return a client of another cluster of this user. It is closed with this object.
+
+        :meta private:
+        """
+        client = self._other_clients.get(security.cluster)
+        if client is None or client.status != "running":
+            client = self._other_clients[security.cluster] = connect_to_cluster(security, set_as_default=False)
+            self._clients.add(client)
         return client
 
     def scale(self, n: int) -> None:

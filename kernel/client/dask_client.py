@@ -74,7 +74,7 @@ class MeshClient(Client):
 
     def __init__(self, *args: Any, session: ClusterSession | None = None, **kwargs: Any) -> None:
         self._session = session
-        self._stopped = False
+        self._stop_reason = ""
         super().__init__(*args, **kwargs)  # type: ignore[no-untyped-call]
         # The first connection should fail fast, but a restarting scheduler needs more time.
         dask_compat.set_reconnect_timeout(self, RECONNECT_TIMEOUT)
@@ -124,13 +124,11 @@ class MeshClient(Client):
             return super().shutdown()  # type: ignore[no-untyped-call]
         return self.cluster.shutdown()
 
-    def get_stopped_cluster(self) -> str:
-        """Return the ID of this client's cluster if it was stopped, or else an empty string. This asks the driver."""
-        if self._session is None:
-            return ""
-        cluster: str = self.security.cluster
-        self._stopped = self._stopped or self._session.is_stopped(cluster)
-        return cluster if self._stopped else ""
+    def explain_stop(self) -> str:
+        """Return why this client's cluster was stopped, or an empty string if it was not. This asks the driver."""
+        if self._session is not None and not self._stop_reason:
+            self._stop_reason = self._session.explain_stop(self.security.cluster)
+        return self._stop_reason
 
     def sync(self, func: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Run a coroutine function on the client's event loop, and explain a long wait of the main thread."""
@@ -168,7 +166,7 @@ class MeshClient(Client):
     async def _close_if_stopped(self) -> None:
         """End the attempt to reconnect if the scheduler will not return."""
         while self.status == "connecting":
-            if await asyncio.to_thread(self.get_stopped_cluster) and self.status == "connecting":
+            if await asyncio.to_thread(self.explain_stop) and self.status == "connecting":
                 await self._close(fast=True)
                 return
             await asyncio.sleep(STOP_POLL_INTERVAL)

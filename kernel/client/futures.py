@@ -70,11 +70,8 @@ def scheduler_lost_error(error: BaseException, client: Client) -> TaskInterrupte
         return None
     disconnected_at = client.disconnected_at if isinstance(client, MeshClient) else None
     timestamp = time.strftime(" at %H:%M:%S", time.localtime(disconnected_at)) if disconnected_at else ""
-    if isinstance(client, MeshClient) and (cluster := client.get_stopped_cluster()):
-        return TaskInterruptedError(
-            f"Cluster {cluster} was stopped, and its results were lost{timestamp}. `mesh events` shows why. "
-            "Submit the tasks again to start a new cluster."
-        )
+    if isinstance(client, MeshClient) and (reason := client.explain_stop()):
+        return TaskInterruptedError(f"{reason} Its results are lost. Submit the tasks again to start a new cluster.")
     return TaskInterruptedError(
         f"The scheduler was restarted{timestamp}, or the connection to it was lost. Submit the tasks again."
     )

@@ -1,7 +1,7 @@
 """Storage of detached jobs, which outlive their client, as Dask published datasets.
 
 A dataset holds only the job's keys. The job's record is encoded as JSON in the dataset's name, so that listing jobs
-never unpickles another user's data.
+needs neither the job's packages nor, on a shared external cluster, trust in the other users.
 """
 
 from __future__ import annotations
@@ -14,6 +14,9 @@ from distributed import Client, rpc
 
 from computemesh.kernel.client import dask_compat
 from computemesh.models.jobs import DetachedJobRecord, parse_job_record
+from computemesh.security.dask_tls import ClusterSecurity
+
+LIST_TIMEOUT = 10.0  # seconds
 
 
 def publish(client: Client, record: DetachedJobRecord, keys: Sequence[Key]) -> None:
@@ -33,6 +36,17 @@ def publish(client: Client, record: DetachedJobRecord, keys: Sequence[Key]) -> N
 def list_records(client: Client) -> list[DetachedJobRecord]:
     """Return the detached jobs of all users."""
     names = dask_compat.call_scheduler(client, "publish_list")
+    return [record for record in map(parse_job_record, names) if record is not None]
+
+
+def list_cluster_records(client: Client, security: ClusterSecurity) -> list[DetachedJobRecord]:
+    """Return the detached jobs of another cluster, without registering as its client. `client` lends its event loop."""
+
+    async def fetch() -> list[str]:
+        async with rpc(security.scheduler_address, connection_args=security.get_connection_args("client")) as scheduler:
+            return list(await scheduler.publish_list())
+
+    names = client.sync(fetch, callback_timeout=LIST_TIMEOUT)
     return [record for record in map(parse_job_record, names) if record is not None]
 
 

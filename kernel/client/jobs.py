@@ -7,7 +7,8 @@ import itertools
 import re
 import time
 from collections import Counter, OrderedDict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
 from html import escape
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
@@ -16,15 +17,18 @@ from dask.utils import key_split, parse_timedelta
 from distributed import Client, Future
 
 from computemesh import config
-from computemesh.exceptions import InvalidRequirementError, JobNotFoundError
+from computemesh.exceptions import DriverError, InvalidRequirementError, JobNotFoundError
 from computemesh.kernel.client import dask_compat, job_store
-from computemesh.kernel.client.connection import get_mesh
+from computemesh.kernel.client.connection import Mesh, get_mesh
 from computemesh.kernel.client.futures import LIVE_DISPLAY_DURATION, MeshFuture
 from computemesh.kernel.display.progress import format_elapsed, format_panel_link
 from computemesh.kernel.display.renderers import show_live
 from computemesh.kernel.display.reports import format_html_row, format_table
+from computemesh.models.clusters import ClusterInfo, ClusterPhase
 from computemesh.models.jobs import DetachedJobRecord
 from computemesh.models.requirements import invalid_value_error
+from computemesh.security.dask_tls import ClusterSecurity
+from computemesh.utils.errors import log_and_suppress
 
 if TYPE_CHECKING:
     from rich.table import Table
@@ -51,6 +55,15 @@ class _LocalJob(NamedTuple):
     title: str
     keys: list[Key]
     created_at: float
+
+
+class _OtherJob(NamedTuple):
+    """A named job on another cluster of this user."""
+
+    record: DetachedJobRecord
+    cluster: ClusterInfo
+    client: Callable[[], Client] | None
+    """Connects to the cluster. None if it has another Python version, whose pickles this process cannot load."""
 
 
 _local_jobs: OrderedDict[str, _LocalJob] = OrderedDict()
@@ -293,6 +306,10 @@ def keep(
     replaced = [existing for existing in _list_own_records(client) if existing.id == name]
     job_store.publish(client, record, keys)
     job_store.delete(client, replaced)
+    if (mesh := get_mesh()).cluster is not None and getattr(client.security, "cluster", "") == mesh.cluster.id:
+        for other in _find_other_jobs(mesh):
+            if other.record.id == name and other.client is not None:
+                job_store.delete(other.client(), [other.record])
     job = Job(name, kind, title, keys, now, client, record.expires_at)
     job._futures = futures
     return job
@@ -311,10 +328,12 @@ def jobs() -> JobList:
     >>> [(job.id, job.status) for job in mesh.jobs()]  # doctest: +SKIP
     [('nightly', 'finished')]
     """
-    client = get_mesh().client
+    mesh = get_mesh()
+    client = mesh.client
     local = [Job(*record, client) for record in list(_local_jobs.values())]
     available = [job for job in local if job.status != "released"]
     available += [_load_job(client, record) for record in _prune_records(client)]
+    available += [_load_job(other.client(), other.record) for other in _find_other_jobs(mesh) if other.client]
     return JobList(sorted(available, key=lambda job: job.created_at, reverse=True))
 
 
@@ -333,7 +352,7 @@ def job(id: str | int) -> Job:  # noqa: A002
     Raises
     ------
     JobNotFoundError
-        If the job does not exist or has expired.
+        If the job does not exist or has expired, or if its cluster has another Python version.
 
     Examples
     --------
@@ -341,13 +360,24 @@ def job(id: str | int) -> Job:  # noqa: A002
     >>> mesh.job("power").result()  # doctest: +SKIP
     1024
     """
-    client = get_mesh().client
+    mesh = get_mesh()
+    client = mesh.client
     records = _prune_records(client)
     for record in records:
         if record.id == str(id):
             return _load_job(client, record)
     if (local := _local_jobs.get(str(id))) is not None:
         return Job(*local, client)
+    others = _find_other_jobs(mesh)
+    for other in others:
+        if other.record.id == str(id):
+            if other.client is None:
+                raise JobNotFoundError(
+                    f"Job {id!r} is on cluster {other.cluster.id}, which runs Python {other.cluster.python}. "
+                    "Retrieve it from a process with that Python version."
+                )
+            return _load_job(other.client(), other.record)
+    records += [other.record for other in others]
     names = ", ".join([*(record.id for record in records), *_local_jobs]) or "none"
     raise JobNotFoundError(
         f"User {_get_user()} has no job {id!r}. Known jobs: {names}. Unnamed jobs end with their process, and named "
@@ -397,7 +427,28 @@ def _get_user() -> str:
 
 
 def _list_own_records(client: Client) -> list[DetachedJobRecord]:
-    return [record for record in job_store.list_records(client) if record.user == _get_user()]
+    records = job_store.list_records(client)
+    if isinstance(client.security, ClusterSecurity):
+        return records  # The cluster has one user, whose name a task does not know.
+    return [record for record in records if record.user == _get_user()]
+
+
+def _find_other_jobs(mesh: Mesh) -> list[_OtherJob]:
+    """Return the named jobs on the user's other clusters, which have another name or environment."""
+    if (own := mesh.cluster) is None:
+        return []
+    found, clusters = [], list[ClusterInfo]()
+    with log_and_suppress(DriverError):
+        clusters = own.session.driver.clusters()
+    for info in clusters:
+        if info.user != own.identity.name or info.id == own.id or info.phase is not ClusterPhase.RUNNING:
+            continue
+        with log_and_suppress(DriverError, OSError):  # The cluster may have stopped in the meantime.
+            security, _ = own.session.fetch_credentials(info.id)
+            client = partial(own.get_other_client, security) if info.python == own.session.info.python else None
+            valid, _ = job_store.split_expired(job_store.list_cluster_records(mesh.client, security), time.time())
+            found += [_OtherJob(record, info, client) for record in valid]
+    return found
 
 
 def _prune_records(client: Client) -> list[DetachedJobRecord]:

@@ -11,14 +11,20 @@ import threading
 import time
 import weakref
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from cryptography import x509
 
 from computemesh.environments.capture import CapturedEnvironment, capture_environment, upload_wheels
 from computemesh.environments.compatibility import merge_environments
-from computemesh.exceptions import ClusterStartError, DriverError, DriverUnreachableError, RequestRejectedError
+from computemesh.exceptions import (
+    ClusterStartError,
+    ComputeMeshError,
+    DriverError,
+    DriverUnreachableError,
+    RequestRejectedError,
+)
 from computemesh.kernel.client.renewal import CertificateRenewer
 from computemesh.kernel.display.cluster import STATUS_DELAY, StatusLine, describe_wait
 from computemesh.models.clusters import AllocationState, ClusterInfo, ClusterOptions, ClusterPhase, ClusterRequest
@@ -88,8 +94,8 @@ class ClusterSession:
         self.identity, self.name, self.timeout = probe.identity, name, timeout
         self._options = options
         self._follows_interpreter = environment is None
+        self._path_stamp = _stamp_search_path()
         self._environment = _capture() if environment is None else CapturedEnvironment(environment, {})
-        self._last_seen = self._environment.spec  # Differs from `_environment` if the cluster cannot follow a change.
         self._next_update = 0.0
         self._reported: set[str] = set()
         self._lock = threading.RLock()
@@ -147,7 +153,8 @@ class ClusterSession:
 
     def _wait_for_scheduler(self, info: ClusterInfo, line: StatusLine) -> ClusterInfo:
         deadline = time.monotonic() + START_TIMEOUT
-        while info.phase is not ClusterPhase.RUNNING or info.scheduler_environment != info.environment:
+        # After a failed update, the two digests are equal again.
+        while info.error or info.phase is not ClusterPhase.RUNNING or info.scheduler_environment != info.environment:
             if info.phase is ClusterPhase.FAILED or info.error:
                 raise ClusterStartError(f"Cluster {info.id} cannot use your environment: {info.error}")
             if info.progress:
@@ -186,13 +193,15 @@ class ClusterSession:
             self.refresh(STATUS_TIMEOUT)
         return self.info
 
-    def is_stopped(self, cluster: str) -> bool:
-        """Return whether the driver confirms that a cluster no longer exists."""
+    def explain_stop(self, cluster: str) -> str:
+        """Return why a cluster was stopped. The result is empty if it exists, or if the driver is unreachable."""
         try:
             DriverClient(self.identity, timeout=STATUS_TIMEOUT, rediscover=False).cluster(cluster)
         except (DriverError, OSError) as error:
-            return isinstance(error, RequestRejectedError) and error.status == 404
-        return False
+            if isinstance(error, RequestRejectedError) and error.status == 404:
+                stopped = f"Cluster {cluster} was stopped"  # A restarted driver no longer knows the reason.
+                return str(error) if str(error).startswith(stopped) else f"{stopped}."
+        return ""
 
     def configure(self, options: ClusterOptions) -> None:
         """Replace the options of the cluster, and of any cluster that replaces it."""
@@ -204,17 +213,16 @@ class ClusterSession:
         """Install newly added packages on the cluster, and wait for that. Problems are printed once, not raised."""
         if self._follows_interpreter and not self._closed.is_set() and time.monotonic() >= self._next_update:
             with self._lock:
-                captured = _capture()
-                if captured.spec is not self._last_seen and captured.spec != self._last_seen:
+                if (stamp := _stamp_search_path()) != self._path_stamp:
                     try:
-                        self._apply(captured)
+                        self._apply(_capture())
                     except DriverUnreachableError as error:
                         self._next_update = time.monotonic() + RETRY_INTERVAL
                         self._report(f"The new packages are not on your cluster yet. {error}")
                         return
-                    except DriverError as error:
+                    except ComputeMeshError as error:
                         self._report(f"The new packages were not installed. {error}")
-                self._last_seen = captured.spec
+                    self._path_stamp = stamp
         self.report_failed_nodes()
 
     def _apply(self, captured: CapturedEnvironment) -> None:
@@ -223,11 +231,11 @@ class ClusterSession:
             self._report(RESTART_WARNING)
             return
         if merged is self._environment.spec:
-            return  # Packages were only removed.
+            return  # No package was added.
         with StatusLine() as line:
             info = self._request(captured, None, line)
             if info.id != self.info.id:
-                if not self.is_stopped(self.info.id):
+                if not self.explain_stop(self.info.id):
                     # Another kernel has added a different version of the same package.
                     self._report(RESTART_WARNING)
                     return
@@ -325,6 +333,15 @@ def find_outdated_nodes(info: ClusterInfo, previous: ClusterInfo | None = None) 
         and status.environment != info.environment
         and (status.progress or status.error in ("", old_errors.get(node)))
     ]
+
+
+def _stamp_search_path() -> list[tuple[str, int]]:
+    """Return a value that changes when a package is installed. This is cheap enough to do for each submission."""
+    stamp = []
+    for entry in sys.path:
+        with suppress(OSError, TypeError):
+            stamp.append((entry, os.stat(entry).st_mtime_ns))  # noqa: PTH116 - Path is several times slower
+    return stamp
 
 
 def _capture() -> CapturedEnvironment:

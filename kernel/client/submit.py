@@ -451,9 +451,8 @@ def submit_calls(
     return [as_mesh_future(future) for future in futures]
 
 
-def migration_warning(workers: Iterable[Mapping[str, Any]] | None) -> str:
-    """Return a warning if fewer than two workers support migration, or else an empty string."""
-    capable = [worker["node"] for worker in workers or () if MIGRATABLE_EXECUTOR in worker.get("executors", ())]
+def migration_warning(capable: Sequence[str]) -> str:
+    """Return a warning if fewer than two nodes support migration, or else an empty string."""
     if len(capable) > 1:
         return ""
     subject = f"only {capable[0]}" if capable else "no node"
@@ -467,7 +466,12 @@ def warn_if_cannot_migrate(mesh: Mesh) -> None:
     """Print `migration_warning` at most once per connection."""
     if mesh.warned_no_migration:
         return
-    if warning := migration_warning(None if mesh.local else mesh.call_plugin("mesh_nodes")):
+    if mesh.cluster is not None:
+        capable = [node.name for node in mesh.nodes() if node.accepts_migrations]
+    else:
+        workers = () if mesh.local else mesh.call_plugin("mesh_nodes") or ()
+        capable = [worker["node"] for worker in workers if MIGRATABLE_EXECUTOR in worker.get("executors", ())]
+    if warning := migration_warning(capable):
         mesh.warned_no_migration = True
         print(warning, file=sys.stderr)
 

@@ -51,6 +51,8 @@ class NodeOverview:
         Memory of the largest GPU in bytes.
     os : str
         Operating system.
+    accepts_migrations : bool
+        Whether running tasks can migrate to the node. Known only on a mesh.
     """
 
     name: str
@@ -66,6 +68,7 @@ class NodeOverview:
     pools: tuple[str, ...] = ()
     vram: int = 0
     os: str = ""
+    accepts_migrations: bool = False
 
 
 def _format_node(row: NodeOverview) -> tuple[str, ...]:
@@ -169,6 +172,9 @@ def row_from_driver(node: Mapping[str, Any], cluster: ClusterInfo) -> NodeOvervi
         reasons.append("could not build your environment")
     if cluster.options.pools and not set(cluster.options.pools) & set(info.get("pools") or ()):
         reasons.append("is not in your cluster's pools")
+    users = node["task_allowlist"]["users"]
+    if users is not None and cluster.user not in users:
+        reasons.append("does not accept your tasks")
     is_building = allocation is not None and allocation.state is AllocationState.BUILDING
     return NodeOverview(
         name=info["name"],
@@ -184,6 +190,7 @@ def row_from_driver(node: Mapping[str, Any], cluster: ClusterInfo) -> NodeOvervi
         pools=tuple(info.get("pools") or ()),
         vram=max((int(gpu["vram"]) for gpu in info.get("gpus") or ()), default=0),
         os=str(info.get("os", "")),
+        accepts_migrations=bool(node.get("accepts_migrations")),
     )
 
 

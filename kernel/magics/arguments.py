@@ -232,9 +232,9 @@ def parse_where(text: str) -> ast.expr:
         raise InvalidCellError(f"%%mesh --where: {str(error).rstrip('.')}. {_EXAMPLE}") from None
 
 
-def select_workers(text: str, rows: Iterable[NodeOverview]) -> list[str]:
-    """Return the addresses of the workers that match ``--where``. Raise `InvalidRequirementError` if none does."""
-    condition, workers, descriptions = parse_where(text), [], []
+def select_nodes(text: str, rows: Iterable[NodeOverview]) -> list[NodeOverview]:
+    """Return the nodes that match ``--where``. Raise `InvalidRequirementError` if none does."""
+    condition, selected, descriptions = parse_where(text), [], []
     names = expressions.referenced_names(condition)
     for row in rows:
         variables = _get_where_variables(row)
@@ -242,14 +242,14 @@ def select_workers(text: str, rows: Iterable[NodeOverview]) -> list[str]:
             matches = expressions.evaluate(condition, variables)
         except expressions.ExpressionError as error:
             raise InvalidCellError(f"%%mesh --where {text!r}: {error}") from None
-        if matches and row.worker:
-            workers.append(row.worker)
+        if matches and (row.available or row.worker):
+            selected.append(row)
         descriptions.append(f"{row.name} ({', '.join(f'{name} {_format_value(variables[name])}' for name in names)})")
-    if not workers:
+    if not selected:
         nodes = "; ".join(descriptions[:10]) or "the mesh has no nodes"
         more = f" and {len(descriptions) - 10} more" if len(descriptions) > 10 else ""
         raise InvalidRequirementError(f'No node matches --where "{text}": {nodes}{more}')
-    return workers
+    return selected
 
 
 def _format_value(value: object) -> str:

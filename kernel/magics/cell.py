@@ -35,8 +35,9 @@ from computemesh.kernel.client.submit import warn_if_cannot_migrate
 from computemesh.kernel.client.upload_cache import Uploader
 from computemesh.kernel.client.uploads import collect_uploads, with_files
 from computemesh.kernel.display.renderers import create_background_renderer, create_renderer
+from computemesh.kernel.display.reports import NodeOverview
 from computemesh.kernel.display.stream import Renderer, get_output_topic
-from computemesh.kernel.magics.arguments import CellArguments, format_help, parse_line, select_workers
+from computemesh.kernel.magics.arguments import CellArguments, format_help, parse_line, select_nodes
 from computemesh.kernel.magics.execution import CellExecution
 from computemesh.kernel.magics.failures import build_exception
 from computemesh.kernel.magics.graph import CellOptions, RunInput
@@ -245,7 +246,7 @@ def execute_cell(line: str, raw: str, source: CellSource, caller: CallerContext)
     )
     options = _build_options(args, mesh)
     shared, packed = _upload_inputs(mesh, args, shared, packed)
-    runs = [RunInput(worker=worker) for worker in _available_workers(mesh, options)] if args.each else packed
+    runs = [RunInput(node=node) for node in _list_available_nodes(mesh, options)] if args.each else packed
     execution = CellExecution(mesh, cell, shared, runs, options, renderer, caller.format_filename)
     job = MeshJob(
         execution,
@@ -388,13 +389,20 @@ def _installed_modules(names: Iterable[str], namespace: Mapping[str, Any]) -> tu
     return tuple(modules)
 
 
-def _available_workers(mesh: Mesh, options: CellOptions) -> list[str]:
-    workers = [row.worker for row in mesh.nodes() if row.available and row.worker]
-    if options.workers:
-        workers = [worker for worker in workers if worker in options.workers]
-    if not workers:
+def _get_target(row: NodeOverview, mesh: Mesh) -> str:
+    return row.name if mesh.cluster is not None else row.worker
+
+
+def _list_available_nodes(mesh: Mesh, options: CellOptions) -> list[str]:
+    rows = [row for row in mesh.nodes() if row.available]
+    if mesh.cluster is not None and mesh.cluster.session.info.options.maximum is not None:
+        rows = [row for row in rows if row.worker]  # The cluster cannot grow to the other nodes.
+    nodes = [_get_target(row, mesh) for row in rows]
+    if options.nodes:
+        nodes = [node for node in nodes if node in options.nodes]
+    if not nodes:
         raise NotConnectedError("No node is accepting tasks. Run `mesh.nodes()` to see why.")
-    return workers
+    return nodes
 
 
 def _build_options(args: CellArguments, mesh: Mesh) -> CellOptions:
@@ -413,7 +421,8 @@ def _build_options(args: CellArguments, mesh: Mesh) -> CellOptions:
         timeout=args.timeout,
         # A background job's handle displays progress immediately.
         progress_after=0.0 if args.no_wait else progress_after,
-        workers=tuple(select_workers(args.where, mesh.nodes())) if args.where else (),
+        nodes=tuple(_get_target(row, mesh) for row in select_nodes(args.where, mesh.nodes())) if args.where else (),
+        nodes_by_name=mesh.cluster is not None,
         max_output_lines=max_lines,
         max_output_characters=max_characters,
         job_variable=(args.output or "job") if args.no_wait else "_mesh",

@@ -48,8 +48,10 @@ class CellOptions:
     progress_after: float = 2.0
     """Delay in seconds. A negative value disables progress."""
     priority: int = 0
-    workers: tuple[str, ...] = ()
-    """Addresses selected by ``--where``. Empty allows all workers."""
+    nodes: tuple[str, ...] = ()
+    """The nodes selected by ``--where``. Empty allows all nodes."""
+    nodes_by_name: bool = False
+    """Whether nodes are given by name, as on a mesh, where they may have no worker yet. Otherwise by worker address."""
     max_output_lines: int = -1
     """A negative value disables truncation."""
     max_output_characters: int = 64_000
@@ -65,8 +67,8 @@ class RunInput:
 
     packed: Packed | None = None
     """Serialized loop item, if the cell has a loop."""
-    worker: str = ""
-    """Address of the required worker, for ``--each``."""
+    node: str = ""
+    """The required node, for ``--each``."""
 
 
 class CellGraph:
@@ -114,15 +116,15 @@ class CellGraph:
             function = run_and_keep if self._cell.keep else run_cell
             arguments = [self._run_arguments(index) for index in range(len(self._items))]
             self.keys = [f"{self._prefix}-{index}" for index in range(len(self._items))]
-            if several and not any(item.worker for item in self._items):
+            if several and not any(item.node for item in self._items):
                 runs = self._client.map(
                     function, *zip(*arguments, strict=True), key=self.keys, **self._submit_options()
                 )
             else:
-                runs = [
-                    self._client.submit(function, *args, key=key, **self._submit_options(item.worker))
-                    for args, key, item in zip(arguments, self.keys, self._items, strict=True)
-                ]
+                runs = []
+                for args, key, item in zip(arguments, self.keys, self._items, strict=True):
+                    with self._annotate(item.node):
+                        runs.append(self._client.submit(function, *args, key=key, **self._submit_options(item.node)))
         self.runs = self.outcomes = runs
         if self._cell.keep:
             with dask.annotate(mesh={}):  # Auxiliary tasks must not inherit any requirements.
@@ -143,9 +145,12 @@ class CellGraph:
         self._data, self._items = b"", ()
 
     @contextmanager
-    def _annotate(self) -> Iterator[None]:
+    def _annotate(self, node: str = "") -> Iterator[None]:
         reuse = {REUSE_GROUP_ANNOTATION: self._reuse_group} if len(self._items) > 1 else {}
-        with use_job_label(self._job_label), dask.annotate(mesh=_build_annotation(self._options), **reuse):
+        annotation = _build_annotation(self._options)
+        if self._options.nodes_by_name and (node or self._options.nodes):
+            annotation["nodes"] = [node] if node else list(self._options.nodes)
+        with use_job_label(self._job_label), dask.annotate(mesh=annotation, **reuse):
             yield
 
     def _run_arguments(self, index: int) -> tuple[object, ...]:
@@ -154,8 +159,13 @@ class CellGraph:
         # The pickles refer to futures by index. Dask replaces the futures in these lists with their results.
         return self._cell, self._data, item_data, index, list(self._shared.futures), list(item_futures)
 
-    def _submit_options(self, worker: str = "") -> dict[str, Any]:
-        workers = [worker] if worker else list(self._options.workers) or None
+    def _get_workers(self, node: str = "") -> list[str] | None:
+        if self._options.nodes_by_name:
+            return None
+        return [node] if node else list(self._options.nodes) or None
+
+    def _submit_options(self, node: str = "") -> dict[str, Any]:
+        workers = self._get_workers(node)
         return {"workers": workers, "retries": self._options.retries, "priority": self._options.priority, "pure": False}
 
     def _can_chunk(self) -> bool:
@@ -178,7 +188,7 @@ class CellGraph:
             chunks,
             [list(self._shared.futures)] * len(chunks),
             key=[f"{self._prefix}-{chunk[0]}.{self._submissions}" for chunk in chunks],
-            workers=list(self._options.workers) or None,
+            workers=self._get_workers(),
             priority=self._options.priority,
             pure=False,
         )

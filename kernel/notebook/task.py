@@ -18,7 +18,7 @@ def run_notebook(job: NotebookJob, state: bytes | None = None, files: bytes = b"
     if missing := [name for name in ("nbclient", "ipykernel") if find_spec(name) is None]:
         raise ModuleNotFoundError(
             f"Node {node_name()} cannot run notebooks without {' and '.join(missing)}. "
-            f"Run `pip install {' '.join(missing)}` in the environment of its agent."
+            f"Run `pip install {' '.join(missing)}` in the environment that submits the notebook."
         )
     from computemesh.kernel.notebook.runner import execute
 

@@ -35,11 +35,10 @@ def test_migration_options():
 
 @pytest.mark.parametrize(
     ("capable", "expected"),
-    [([], "no node supports"), (["a"], "only a supports"), (["a", "b"], ""), (None, "no node supports")],
+    [([], "no node supports"), (["a"], "only a supports"), (["a", "b"], "")],
 )
-def test_migration_warning(capable: list[str] | None, expected: str):
-    workers = None if capable is None else [{"node": name, "executors": ["process", "migratable"]} for name in capable]
-    warning = migration_warning(None if workers is None else [*workers, {"node": "c", "executors": ["process"]}])
+def test_migration_warning(capable: list[str], expected: str):
+    warning = migration_warning(capable)
     assert expected in warning
     assert bool(warning) is bool(expected)
 
@@ -48,6 +47,7 @@ class MeshWithoutMigration:
     """A connection whose only worker does not support migration."""
 
     local = warned_no_migration = False
+    cluster = None
 
     def call_plugin(self, operation: str) -> list[dict[str, Any]]:
         return [{"node": "a", "executors": ["process"]}]

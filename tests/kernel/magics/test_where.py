@@ -6,7 +6,7 @@ import pytest
 
 from computemesh.exceptions import InvalidRequirementError
 from computemesh.kernel.display.reports import NodeOverview
-from computemesh.kernel.magics.arguments import parse_where, select_workers
+from computemesh.kernel.magics.arguments import parse_where, select_nodes
 from computemesh.kernel.remote.source import InvalidCellError
 
 ROWS = [
@@ -15,8 +15,8 @@ ROWS = [
         "bert", "available", True, 32, 64_000_000_000, ("A6000 (48 GB)",), None, 0.9, "berlin", "tcp://b",
         ("gpu", "big"), 48_000_000_000, "Linux",
     ),
-    NodeOverview("cleo", "has no worker yet", False, 64, 0, (), 5.0, None, "london", ""),
-    NodeOverview("dora", "available", True, 4, 8_000_000_000, (), 90.0, 0.1, "london", "tcp://d"),
+    NodeOverview("cleo", "is dead", False, 64, 0, (), 5.0, None, "london", ""),
+    NodeOverview("dora", "available", True, 4, 8_000_000_000, (), 90.0, 0.1, "london", ""),
 ]  # fmt: skip
 
 
@@ -42,7 +42,7 @@ ROWS = [
     ],
 )
 def test_conditions(text, workers):
-    assert select_workers(text, ROWS) == [f"tcp://{letter}" for letter in workers]
+    assert [row.name[0] for row in select_nodes(text, ROWS)] == list(workers)
 
 
 @pytest.mark.parametrize(
@@ -70,11 +70,11 @@ def test_invalid_expression(text, message):
 
 def test_string_compared_with_number():
     with pytest.raises(InvalidCellError, match="numbers in GB"):
-        select_workers("ram > '32GB'", ROWS)
+        select_nodes("ram > '32GB'", ROWS)
 
 
 def test_no_match_lists_node_values():
     with pytest.raises(
         InvalidRequirementError, match=r"No node matches .*anna \(ram 16, site berlin/floor1\).*cleo \(ram unknown"
     ):
-        select_workers("ram > 500 and site == 'oslo'", ROWS)
+        select_nodes("ram > 500 and site == 'oslo'", ROWS)
