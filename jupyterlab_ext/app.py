@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from jupyter_server.extension.application import ExtensionApp
 
-from computemesh.dashboard.bokeh_proxy import PLOT_PAGE_ROUTE, PLOT_SOCKET_ROUTE
+from computemesh.dashboard.bokeh_proxy import PLOT_LIST_ROUTE, PLOT_PAGE_ROUTE, PLOT_SOCKET_ROUTE, PlotTickets
 from computemesh.dashboard.broadcast import DashboardSocket
 from computemesh.dashboard.feed_client import FeedClient
 from computemesh.jupyterlab_ext.handlers import (
@@ -12,6 +12,7 @@ from computemesh.jupyterlab_ext.handlers import (
     AuthorizedWebSocket,
     JupyterPlotHandler,
     JupyterPlotSocket,
+    PlotListHandler,
     SummaryProxyHandler,
 )
 from computemesh.security.credentials import find_identity, home_directory
@@ -35,8 +36,10 @@ class MeshExtension(ExtensionApp):
         self.handlers.append((r"/computemesh/feed", JupyterFeedSocket, {"upstream": self._feed_client}))
         self.handlers.append((r"/computemesh/actions", ActionsProxyHandler))
         self.handlers.append((r"/computemesh/summary", SummaryProxyHandler))
-        self.handlers.append((rf"/computemesh/{PLOT_PAGE_ROUTE}", JupyterPlotHandler))
-        self.handlers.append((rf"/computemesh/{PLOT_SOCKET_ROUTE}", JupyterPlotSocket))
+        plots = {"tickets": PlotTickets[str]()}
+        self.handlers.append((rf"/computemesh/{PLOT_LIST_ROUTE}", PlotListHandler, plots))
+        self.handlers.append((rf"/computemesh/{PLOT_PAGE_ROUTE}", JupyterPlotHandler, plots))
+        self.handlers.append((rf"/computemesh/{PLOT_SOCKET_ROUTE}", JupyterPlotSocket, plots))
 
     async def stop_extension(self) -> None:
         """Close the connection to the driver."""

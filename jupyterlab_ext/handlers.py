@@ -11,15 +11,29 @@ from typing import Any
 from urllib.parse import quote
 
 from jupyter_core.utils import ensure_async
-from jupyter_server.auth.decorator import authorized, ws_authenticated
+from jupyter_server.auth.decorator import allow_unauthenticated, authorized, ws_authenticated
 from jupyter_server.base.handlers import APIHandler, JupyterHandler
 from jupyter_server.base.websocket import WebSocketMixin
 from tornado import web
 
-from computemesh.dashboard.bokeh_proxy import PlotServer, PlotSocket, driver_plot_server, proxy_request
+from computemesh.dashboard.bokeh_proxy import (
+    PlotServer,
+    PlotSocket,
+    PlotTickets,
+    driver_plot_server,
+    list_plots,
+    proxy_request,
+)
 from computemesh.exceptions import ComputeMeshError, RequestRejectedError
 from computemesh.net.api_client import DriverClient
-from computemesh.protocol.dashboard import DETAIL_KINDS, NODE_ACTIONS, OWNER_ACTIONS, TASK_ACTIONS, allowed_actions
+from computemesh.protocol.dashboard import (
+    DETAIL_KINDS,
+    NODE_ACTIONS,
+    OWNER_ACTIONS,
+    STOP_CLUSTER,
+    TASK_ACTIONS,
+    allowed_actions,
+)
 from computemesh.security.credentials import find_identity, home_directory
 from computemesh.utils.concurrency import run_in_daemon_thread
 
@@ -34,28 +48,30 @@ DRAIN_TIMEOUT = 600.0
 def to_driver_request(request: Mapping[str, Any]) -> tuple[str, dict[str, object]]:
     """Translate a dashboard request into a path and body for the driver's REST API.
 
-    The request has either ``action`` with a ``node`` or task ``key``, or ``details`` with a ``name``. Anything else is
-    rejected with status 400, so the browser cannot reach other driver routes.
+    The request has either ``action`` with a ``node``, task ``key`` or ``cluster``, or ``details`` with a ``name``.
+    Anything else is rejected with status 400, so the browser cannot reach other driver routes.
     """
-    action, node, key, details, name = (
-        request.get(field, "") for field in ("action", "node", "key", "details", "name")
-    )
-    if not all(isinstance(value, str) for value in (action, node, key, details, name)):
-        raise RequestRejectedError("The fields action, node, key, details and name must be strings.", 400)
+    action, node, key, cluster, details, name = values = [
+        request.get(field, "") for field in ("action", "node", "key", "cluster", "details", "name")
+    ]
+    if not all(isinstance(value, str) for value in values):
+        raise RequestRejectedError("The fields action, node, key, cluster, details and name must be strings.", 400)
     if details in DETAIL_KINDS and name:
-        return f"/v1/details/{details}", {"name": name}
+        return f"/v1/details/{details}", {"name": name, "cluster": cluster}
     if action in TASK_ACTIONS and key:
-        return f"/v1/{action}", {"key": key, "node": node} if action == "migrate" else {"key": key}
+        return f"/v1/{action}", {"key": key, "cluster": cluster, **({"node": node} if action == "migrate" else {})}
+    if action == STOP_CLUSTER and cluster:
+        return f"/v1/{action}", {"cluster": cluster}
     if action in (*NODE_ACTIONS, *OWNER_ACTIONS) and node:
         bodies: dict[str, dict[str, object]] = {
             "drain": {"timeout": DRAIN_TIMEOUT},
             "label": {field: request.get(field) for field in ("site", "pools")},
         }
         return f"/v1/nodes/{quote(node, safe='')}/{action}", bodies.get(action, {})
-    raise RequestRejectedError(f"Action {action!r} is not supported, or its node or task key is missing.", 400)
+    raise RequestRejectedError(f"Action {action!r} is not supported, or its node, task key or cluster is missing.", 400)
 
 
-def send_error(handler: JupyterHandler, error: ComputeMeshError) -> None:
+def send_error(handler: web.RequestHandler, error: ComputeMeshError) -> None:
     """Respond with the driver's error and status, or with 502 if the driver did not respond."""
     handler.set_status(error.status if isinstance(error, RequestRejectedError) else 502)
     handler.finish({"error": str(error)})
@@ -123,29 +139,66 @@ class SummaryProxyHandler(APIHandler):
             self.finish({"error": str(error)})
 
 
-def _get_plot_server() -> PlotServer:
-    return driver_plot_server(find_identity(home_directory(None)))
-
-
-class JupyterPlotHandler(JupyterHandler):
-    """Proxies Dask dashboard plots, their static files and the list of plots."""
+class PlotListHandler(APIHandler):
+    """Lists the Dask plots of a cluster."""
 
     auth_resource = RESOURCE
     _track_activity = False
 
+    def initialize(self, tickets: PlotTickets[str]) -> None:
+        """Store the route's arguments."""
+        self._tickets = tickets
+
     @web.authenticated
     @authorized
-    async def get(self, path: str) -> None:
-        """Return the driver's response for `path`."""
+    async def get(self) -> None:
+        """Return the plot names and a ticket."""
         try:
-            await proxy_request(self, _get_plot_server(), path)
+            cluster = self.get_query_argument("cluster", "")
+            self.finish(await list_plots(find_identity(home_directory(None)), cluster, self._tickets))
         except ComputeMeshError as error:
             send_error(self, error)
 
 
-class JupyterPlotSocket(AuthorizedWebSocket, PlotSocket):
+class TicketHandler(web.RequestHandler):
+    """Base class for the requests of a sandboxed plot, which has a ticket instead of Jupyter's login cookie.
+
+    This is not a `JupyterHandler`, which adds Jupyter's own content security policy and checks the origin.
+    """
+
+    def initialize(self, tickets: PlotTickets[str]) -> None:
+        """Store the route's arguments."""
+        self._tickets = tickets
+
+    def prepare(self) -> None:
+        """Require a valid ticket."""
+        try:
+            cluster = self._tickets.resolve(self.path_args[0])
+            self.server = driver_plot_server(find_identity(home_directory(None)), cluster)
+        except ComputeMeshError as error:
+            send_error(self, error)
+
+
+class JupyterPlotHandler(TicketHandler):
+    """Proxies Dask plots and their static files."""
+
+    @allow_unauthenticated
+    async def get(self, _ticket: str, path: str) -> None:
+        """Return the driver's response for `path`."""
+        try:
+            await proxy_request(self, self.server, path)
+        except ComputeMeshError as error:
+            send_error(self, error)
+
+
+class JupyterPlotSocket(PlotSocket, TicketHandler):
     """Proxies the Bokeh WebSocket of one plot."""
+
+    @allow_unauthenticated
+    async def get(self, *args: str, **kwargs: str) -> None:
+        """Open the WebSocket."""
+        await super().get(*args, **kwargs)
 
     async def plots(self) -> PlotServer:
         """Return the driver's plot endpoint."""
-        return _get_plot_server()
+        return self.server

@@ -1,7 +1,8 @@
 """Messages of the dashboard feed, and the actions that a dashboard may request.
 
 The driver sends a snapshot of all nodes over a WebSocket, followed by deltas and subscribed topics. Every user may read
-the feed, so it contains no addresses, owners, file paths or package lists.
+the feed, so it contains no addresses, owners, file paths or package lists. The driver builds the topics for each user.
+They show other users' work only as counts.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from computemesh.models.node import HarvestState, Health
 from computemesh.protocol.base import Message
 from computemesh.security.certificates import Role
 
-FEED_VERSION = 3
+FEED_VERSION = 4
 """Increment this when an older client could misread a message."""
 
 
@@ -31,8 +32,6 @@ class NodeRow(Struct, frozen=True):
     harvest: HarvestState = HarvestState.BLOCKED_BY_POLICY  # Whether the mesh may use the node now.
     cordoned: bool = False  # Gets no new tasks, as in Kubernetes.
     draining: bool = False  # Cordoned, and being emptied of its tasks and results.
-    worker: bool = False
-    """Whether the node has a Dask worker."""
     reasons: tuple[str, ...] = ()
     """Reasons why the node is unschedulable. Empty if it accepts tasks."""
     cores: float = 0.0
@@ -44,7 +43,7 @@ class NodeRow(Struct, frozen=True):
     gpu_load: int | None = None
     """Load of the busiest GPU, in percent."""
     tasks: int | None = None
-    """Number of running tasks, or None if the scheduler is unavailable."""
+    """Number of running tasks, or None if no scheduler responds."""
 
 
 if TYPE_CHECKING:
@@ -56,7 +55,7 @@ else:
 
 @dataclass(frozen=True, slots=True)
 class ClusterTotals:
-    """Cluster-wide counts. `cores`, `ram` (bytes) and `gpus` include only healthy nodes."""
+    """Mesh-wide counts. `cores`, `ram` (bytes) and `gpus` include only healthy nodes."""
 
     nodes: int = 0
     healthy: int = 0
@@ -68,7 +67,7 @@ class ClusterTotals:
     gpus: int = 0
     running: int | None = None
     waiting: int | None = None
-    """Number of tasks waiting for a node. This and `running` are None if the scheduler is unavailable."""
+    """Number of tasks waiting for a node. This and `running` are None if no scheduler responds."""
 
 
 class FeedSnapshot(Message, frozen=True, kw_only=True, tag="snapshot"):
@@ -107,7 +106,8 @@ class FeedNotice(Message, frozen=True, kw_only=True, tag="notice"):
 class Subscribe(Message, frozen=True, kw_only=True, tag="subscribe"):
     """Sent by a client to replace its topic subscriptions. Node updates need no subscription.
 
-    The topics are ``jobs``, ``running``, ``failures``, ``savings``, ``savings-total`` and ``node:<name>``.
+    The topics are ``clusters``, ``jobs``, ``running``, ``failures``, ``savings``, ``savings-total`` and
+    ``node:<name>``.
     """
 
     topics: tuple[str, ...] = ()
@@ -181,9 +181,10 @@ NODE_ACTIONS = ("cordon", "uncordon", "drain", "label", "wake")
 OWNER_ACTIONS = ("pause", "resume")
 """Actions with which a node's owner pauses or resumes sharing."""
 TASK_ACTIONS = ("stop", "kill", "pause", "throttle", "resume", "migrate")
-DETAIL_KINDS = ("task", "stage", "titles", "node")  # Read-only queries, served at /v1/details/<kind>.
+STOP_CLUSTER = "stop-cluster"
+DETAIL_KINDS = ("task", "stage", "node")  # Read-only queries, served at /v1/details/<kind>.
 
 
 def allowed_actions(role: Role) -> list[str]:
-    """Return the actions that the dashboard offers to `role`. Non-administrators may act only on their own tasks."""
-    return [*(NODE_ACTIONS if role is Role.ADMIN else ()), *TASK_ACTIONS]
+    """Return the actions that the dashboard offers to `role`. Ordinary users may act only on their own clusters."""
+    return [*(NODE_ACTIONS if role is Role.ADMIN else ()), *TASK_ACTIONS, STOP_CLUSTER]

@@ -1,10 +1,11 @@
-"""Prometheus metrics. They contain no user names or addresses, and only CPU usage has a series per node."""
+"""Prometheus metrics. They contain no user names, task names or addresses. Only CPU usage has a series per node."""
 
 from __future__ import annotations
 
-import logging
+import math
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 
 from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
@@ -12,49 +13,111 @@ from prometheus_client.registry import Collector
 
 from computemesh.driver.accounting.usage import Usage, UsageStore
 from computemesh.driver.api.base import ApiHandler
+from computemesh.driver.clusters.service import ClusterService
+from computemesh.driver.dashboard.queries import Query
+from computemesh.driver.dashboard.responses import Metrics
 from computemesh.driver.nodes.service import NodeService
-from computemesh.driver.scheduler.service import SchedulerService
-from computemesh.exceptions import RequestRejectedError
+from computemesh.models.clusters import ClusterPhase
 from computemesh.models.node import HarvestState, Health, Node
-
-logger = logging.getLogger(__name__)
+from computemesh.placement.filters import unschedulable_reasons
 
 SCHEDULER_TIMEOUT = 3.0
 """Seconds to wait for Dask's metrics. Prometheus times out after 10 s, and node metrics are useful on their own."""
+MAX_METRICS_SIZE = 2**20
+TASK_STATES = ("released", "waiting", "no-worker", "queued", "processing", "memory", "erred")
+WORKER_STATES = ("idle", "partially_saturated", "saturated", "paused", "retiring")
+DASK_METRICS: Mapping[str, tuple[str, tuple[str, ...]]] = {
+    "clients": ("Connected clients", ()),
+    "desired_workers": ("Workers that the tasks could use", ()),
+    "workers": ("Workers by state", WORKER_STATES),
+    "workers_added_total": ("Workers that joined", ()),
+    "workers_removed_total": ("Workers that left", ()),
+    "tasks": ("Tasks by state", TASK_STATES),
+    "tasks_forgotten_total": ("Tasks that the scheduler no longer tracks", ()),
+    "task_groups": ("Task groups", ()),
+    "gc_collection_seconds_total": ("Time spent in garbage collection", ()),
+    "tick_duration_maximum_seconds": ("Longest event loop tick since the previous scrape", ()),
+    "tick_count_total": ("Event loop ticks", ()),
+}
+"""The exported ``dask_scheduler_`` metrics, with their descriptions and the values of their ``state`` label.
+
+A scheduler supplies only the numbers, so it can neither add series nor break the format.
+"""
 
 
 class MetricsHandler(ApiHandler):
     """``/metrics``. Prometheus authenticates with a user certificate."""
 
     nodes: NodeService
-    scheduler: SchedulerService
+    clusters: ClusterService
     usage: UsageStore
 
     async def get(self) -> None:
-        """Return the metrics of the mesh, and those of Dask if the scheduler responds."""
-        try:
-            dask_metrics = str((await self.scheduler.request("metrics", timeout=SCHEDULER_TIMEOUT))["text"])
-        except RequestRejectedError:
-            logger.debug("Scheduler metrics are unavailable", exc_info=True)
-            dask_metrics = ""
-        collector = ClusterCollector(self.nodes.get_all(), self.usage.total, self.scheduler.start_count)
+        """Return the metrics of the mesh, and Dask's metrics of each scheduler that responds."""
+        clusters, nodes = self.clusters.list(), self.nodes.get_all()
+        texts, _ = await Query("metrics", Metrics).send_all(clusters, SCHEDULER_TIMEOUT, MAX_METRICS_SIZE)
+        mesh = MeshCollector(
+            nodes,
+            [node for node in nodes if not unschedulable_reasons(node, self.nodes.limits)],
+            [cluster.describe().phase for cluster in clusters],
+            self.usage.total,
+            self.clusters.scheduler_starts,
+        )
         self.set_header("content-type", "text/plain; version=0.0.4; charset=utf-8")
-        self.finish(render_metrics(collector) + dask_metrics.encode())
+        self.finish(render_metrics(mesh, DaskCollector({cluster.id: metrics.text for cluster, metrics in texts})))
 
 
-class ClusterCollector(Collector):
-    """Node and usage metrics at one point in time."""
+class DaskCollector(Collector):
+    """The `DASK_METRICS` of all clusters. `texts` has each scheduler's output in the text format, by cluster ID."""
 
-    def __init__(self, nodes: Iterable[Node], usage: Usage, scheduler_starts: int) -> None:
-        self._nodes, self._usage, self._scheduler_starts = list(nodes), usage, scheduler_starts
+    def __init__(self, texts: Mapping[str, str]) -> None:
+        self._texts = texts
+
+    def collect(self) -> Iterator[Metric]:
+        """Yield the metrics with a ``cluster`` label."""
+        for suffix, (description, states) in DASK_METRICS.items():
+            name = f"dask_scheduler_{suffix}"
+            family_type = CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily
+            family = family_type(name, description, labels=["cluster", "state"] if states else ["cluster"])
+            series = {f'{name}{{state="{state}"}}': [state] for state in states} or {name: []}
+            for cluster, text in self._texts.items():
+                for line, labels in series.items():
+                    if (value := _find_sample(text, line)) is not None:
+                        family.add_metric([cluster, *labels], value)
+            yield family
+
+
+def _find_sample(text: str, series: str) -> float | None:
+    """Return the value of a series, or None if it is missing or not a finite number. A comment precedes each series."""
+    prefix = f"\n{series} "
+    if (position := text.find(prefix)) < 0:
+        return None
+    start = position + len(prefix)
+    try:
+        value = float(text[start : start + 64].partition("\n")[0])
+    except ValueError:
+        return None
+    return value if math.isfinite(value) else None
+
+
+@dataclass(frozen=True, eq=False)
+class MeshCollector(Collector):
+    """Node, cluster and usage metrics at one point in time."""
+
+    nodes: Sequence[Node]
+    schedulable: Sequence[Node]
+    phases: Sequence[ClusterPhase]
+    usage: Usage
+    scheduler_starts: int
 
     def collect(self) -> Iterator[Metric]:
         """Yield all metrics."""
-        online = [node for node in self._nodes if node.health is not Health.DEAD]
+        online = [node for node in self.nodes if node.health is not Health.DEAD]
+        available = [node.info for node in self.schedulable]
+        yield _count("nodes", "health", [node.health for node in self.nodes], Health)
         # `harvest` is the node's sharing state (see `HarvestState`).
-        available = [node.info for node in online if node.harvest is HarvestState.AVAILABLE and node.worker]
-        yield _count_nodes(self._nodes, "health", Health)
-        yield _count_nodes(online, "harvest", HarvestState)
+        yield _count("nodes", "harvest", [node.harvest for node in online], HarvestState)
+        yield _count("clusters", "phase", self.phases, ClusterPhase)
         for name, description, capacity in (
             ("cores_available", "Cores available to the mesh", sum(info.cores for info in available)),
             ("memory_available_bytes", "Memory available to the mesh", sum(info.ram for info in available)),
@@ -64,25 +127,26 @@ class ClusterCollector(Collector):
         yield _build_cpu_gauge(online, "cpu_mesh", "CPU usage of mesh processes")
         yield _build_cpu_gauge(online, "cpu_owner", "CPU usage of the owner's processes")
         for name, description, total in (
-            ("scheduler_starts", "Scheduler starts since the driver started", self._scheduler_starts),
-            ("available_seconds", "Node seconds available in the retained history", self._usage.available),
-            ("core_available_seconds", "Core seconds available in the retained history", self._usage.cores_available),
-            ("core_used_seconds", "Core seconds used in the retained history", self._usage.cores_used),
-            ("gpu_used_seconds", "GPU seconds used in the retained history", self._usage.gpus_used),
+            ("scheduler_starts", "Scheduler starts since the driver started", self.scheduler_starts),
+            ("available_seconds", "Node seconds available in the retained history", self.usage.available),
+            ("core_available_seconds", "Core seconds available in the retained history", self.usage.cores_available),
+            ("core_used_seconds", "Core seconds used in the retained history", self.usage.cores_used),
+            ("gpu_used_seconds", "GPU seconds used in the retained history", self.usage.gpus_used),
         ):
             yield CounterMetricFamily(f"computemesh_{name}", description, value=total)
 
 
-def render_metrics(collector: Collector) -> bytes:
+def render_metrics(*collectors: Collector) -> bytes:
     """Return the metrics in the Prometheus text format 0.0.4."""
     registry = CollectorRegistry(auto_describe=False)
-    registry.register(collector)
+    for collector in collectors:
+        registry.register(collector)
     return generate_latest(registry)
 
 
-def _count_nodes(nodes: Iterable[Node], attribute: str, states: Iterable[str]) -> Metric:
-    family = GaugeMetricFamily(f"computemesh_nodes_by_{attribute}", f"Nodes by {attribute} state", labels=[attribute])
-    counts = Counter(getattr(node, attribute) for node in nodes)
+def _count(subject: str, label: str, values: Iterable[str], states: Iterable[str]) -> Metric:
+    family = GaugeMetricFamily(f"computemesh_{subject}_by_{label}", f"{subject.title()} by {label}", labels=[label])
+    counts = Counter(values)
     for state in states:
         family.add_metric([str(state)], counts[state])
     return family

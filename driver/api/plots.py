@@ -1,74 +1,77 @@
-"""Endpoints that proxy the plots of the Dask dashboard."""
+"""Endpoints that proxy the Dask plots of a cluster. `computemesh.dashboard.bokeh_proxy` describes the sandbox."""
 
 from __future__ import annotations
 
-import secrets
-
-from computemesh.dashboard.bokeh_proxy import PlotServer, PlotSocket
+from computemesh.dashboard.bokeh_proxy import PlotServer, PlotSocket, PlotTickets, proxy_request
 from computemesh.driver.api.base import ApiHandler
+from computemesh.driver.api.tasks import SchedulerProxyHandler
 from computemesh.driver.api.websockets import UserSocket
-from computemesh.driver.scheduler.service import SchedulerService
+from computemesh.driver.clusters.cluster import Cluster
+from computemesh.driver.clusters.service import ClusterService
+from computemesh.driver.dashboard.queries import Query
+from computemesh.driver.dashboard.responses import Plots
 from computemesh.exceptions import RequestRejectedError
-from computemesh.security.certificates import Peer, Role
+from computemesh.security.certificates import Peer
 
 STARTUP_TIMEOUT = 60.0
-"""Seconds for the scheduler to start its Bokeh server on first use."""
-ADMIN_PLOT = "exceptions"
-"""This plot shows the error messages of all users."""
-# Users control task names, and Dask renders some of them as HTML. Bokeh's templates need 'unsafe-eval'.
-CONTENT_SECURITY_POLICY = (
-    "default-src 'none'; base-uri 'none'; form-action 'none'; frame-ancestors 'self'; connect-src 'self'; "
-    "font-src 'self' data:; img-src 'self' data: blob:; style-src 'self' 'unsafe-inline'; "
-    "script-src 'nonce-{nonce}' 'unsafe-eval'"
-)
+"""Seconds for a scheduler to start its Bokeh server on first use."""
+PLOTS_QUERY = Query("plots", Plots)
+
+DriverPlotTickets = PlotTickets[tuple[Peer, str]]
+"""Each ticket stands for a user and a cluster ID."""
 
 
-class DaskPlotHandler(ApiHandler):
-    """Serves plot pages and their static files."""
+class PlotListHandler(SchedulerProxyHandler):
+    """``plots/``."""
 
-    scheduler: SchedulerService
+    tickets: DriverPlotTickets
 
-    async def get(self, path: str) -> None:
-        """Return a page or file, or list the plots if `path` is empty."""
-        if not path:
-            names = (await self.scheduler.request("plots", timeout=STARTUP_TIMEOUT))["plots"]
-            self.write_json({"plots": [name for name in names if name != ADMIN_PLOT or self.peer.role is Role.ADMIN]})
-            return
-        _check_access(path, self.peer)
-        response = await (await _ensure_plot_server(self.scheduler)).fetch(path)
-        self.set_header("content-type", response.headers.get("content-type", "application/octet-stream"))
-        # Users can run code in the scheduler, so its files must not be cached or run as pages of this origin.
-        self.set_header("cache-control", "no-store")
-        if path.startswith("static/"):
-            self.set_header("content-security-policy", "sandbox")
-            self.finish(response.body)
-            return
-        nonce = secrets.token_urlsafe(16)
-        self.set_header("content-security-policy", CONTENT_SECURITY_POLICY.format(nonce=nonce))
-        # The page contains only Bokeh's markup. Task names arrive later over the WebSocket.
-        self.finish(response.body.replace(b"<script", f'<script nonce="{nonce}"'.encode()))
+    async def get(self) -> None:
+        """List the plots of ``cluster``, by default the caller's newest one. A browser also gets a ticket."""
+        clusters = self.get_clusters()
+        if not self.get_query_argument("cluster", ""):
+            clusters = [cluster for cluster in clusters if cluster.user == self.peer.name]
+        if not clusters:
+            raise RequestRejectedError("You have no running cluster. Run `mesh.connect()` to start one.", 404)
+        cluster = max(clusters, key=lambda cluster: cluster.describe().created_at)
+        names = (await PLOTS_QUERY.send(cluster, STARTUP_TIMEOUT)).plots
+        ticket = {"ticket": self.tickets.issue((self.peer, cluster.id))} if self.use_session else {}
+        self.write_json({"cluster": cluster.id, "user": cluster.user, "plots": names, **ticket})
 
 
-class DaskPlotSocket(PlotSocket, UserSocket):
-    """Streams the updates of a plot."""
+class PlotHandler(ApiHandler):
+    """Base class for the requests of a plot. A browser identifies the cluster by a ticket, and a proxy by its ID."""
 
-    scheduler: SchedulerService
+    clusters: ClusterService
+    tickets: DriverPlotTickets
+    cluster: Cluster
 
     def prepare(self) -> None:
-        """Check that the caller may see the plot."""
-        super().prepare()
-        _check_access(self.path_args[0], self.peer)
+        """Authenticate the caller, and check that it may see the cluster."""
+        if self.use_session:
+            peer, name = self.tickets.resolve(self.path_args[0])
+            self.peer = self.auth.check_not_revoked(peer)
+            self.use_session = False  # A sandboxed page has no cookie that the WebSocket could check again.
+        else:
+            super().prepare()
+            name = self.path_args[0]
+        self.cluster = self.clusters.get(name, self.peer)
 
     async def plots(self) -> PlotServer:
-        """Return the scheduler's Bokeh server."""
-        return await _ensure_plot_server(self.scheduler)
+        """Return the scheduler's Bokeh server, which starts on first use."""
+        await PLOTS_QUERY.send(self.cluster, STARTUP_TIMEOUT)
+        return PlotServer("http://scheduler", socket=str(self.cluster.plots_socket))
 
 
-async def _ensure_plot_server(scheduler: SchedulerService) -> PlotServer:
-    await scheduler.request("plots", timeout=STARTUP_TIMEOUT)
-    return PlotServer("http://scheduler", socket=str(scheduler.settings.plots))
+class DaskPlotHandler(PlotHandler):
+    """Serves plot pages and their static files."""
+
+    async def get(self, _cluster: str, path: str) -> None:
+        """Return a page or file."""
+        await proxy_request(self, await self.plots(), path)
 
 
-def _check_access(path: str, peer: Peer) -> None:
-    if path.startswith(f"individual-{ADMIN_PLOT}") and peer.role is not Role.ADMIN:
-        raise RequestRejectedError("Only administrators can see this plot. Open your task to see its error.", 403)
+class DaskPlotSocket(PlotSocket, UserSocket, PlotHandler):
+    """Streams the updates of a plot."""
+
+    plots = PlotHandler.plots

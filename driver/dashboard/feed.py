@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
+import logging
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import zip_longest
 from typing import Any
 
 from computemesh.dashboard.broadcast import Broadcaster, Subscriber
-from computemesh.exceptions import ComputeMeshError, RequestRejectedError
+from computemesh.exceptions import ComputeMeshError
 from computemesh.models.node import Health, Node
 from computemesh.placement.filters import EligibilityLimits, unschedulable_reasons
 from computemesh.protocol.codec import encode
@@ -25,10 +27,11 @@ from computemesh.protocol.dashboard import (
     summarize_nodes,
 )
 
+logger = logging.getLogger(__name__)
+
 NODE_POLL_INTERVAL = 0.5
 SCHEDULER_POLL_INTERVAL = 1.0
 TOPIC_POLL_INTERVAL = 1.0
-SCHEDULER_TIMEOUT = 5.0
 EMPTY_ROW = NodeRow("")
 MIN_LOAD_CHANGE = 3
 """Percentage points by which a load must change to be sent again. Smaller changes are noise."""
@@ -36,7 +39,7 @@ MIN_LOAD_CHANGE = 3
 
 @dataclass(frozen=True, slots=True)
 class TaskCounts:
-    """Task counts from the scheduler. `waiting` is None if the scheduler is unavailable."""
+    """Task counts of all clusters. `waiting` is None if clusters are running, but no scheduler responds."""
 
     running: Mapping[str, int] = field(default_factory=dict)
     """By node name. Nodes without tasks may be missing."""
@@ -65,7 +68,6 @@ def build_row(node: Node, limits: EligibilityLimits, running: int | None, previo
         harvest=node.harvest,  # the sharing state
         cordoned=node.cordoned,
         draining=node.draining,
-        worker=bool(node.worker),
         reasons=unschedulable_reasons(node, limits),
         cores=info.cores,
         ram=info.ram,
@@ -142,12 +144,12 @@ class Feed:
         self,
         get_nodes: Callable[[], Sequence[Node]],
         limits: EligibilityLimits,
-        # Takes a method name, its argument and a timeout in seconds.
-        query_scheduler: Callable[[str, str, float], Awaitable[dict[str, Any]]],
-        # A topic is optional data that clients subscribe to by name (see `topics`).
-        build_topic: Callable[[str], Awaitable[dict[str, Any]]],
+        count_tasks: Callable[[], Awaitable[TaskCounts]],
+        # A topic is optional data that clients subscribe to by name (see `topics`). The second argument is the user
+        # whose clusters the topic shows in detail, or None for all users.
+        build_topic: Callable[[str, str | None], Awaitable[dict[str, Any]]],
     ) -> None:
-        self._get_nodes, self._query_scheduler, self._build_topic = get_nodes, query_scheduler, build_topic
+        self._get_nodes, self._count_tasks, self._build_topic = get_nodes, count_tasks, build_topic
         self._rows = RowBuilder(limits)
         self._broadcaster = Broadcaster(self._encode_snapshot)
         self._counts = TaskCounts()
@@ -161,14 +163,15 @@ class Feed:
             self._rows.update(self._get_nodes(), self._counts)
             self._pollers = [
                 asyncio.create_task(self._poll_nodes()),
-                asyncio.create_task(self._poll_scheduler()),
+                asyncio.create_task(self._poll_counts()),
                 asyncio.create_task(self._poll_topics()),
             ]
         return self._broadcaster.subscribe(send)
 
-    def set_topics(self, subscriber: Subscriber, topics: Iterable[str]) -> None:
-        """Set the topics that a subscriber receives in addition to the nodes."""
-        self._broadcaster.set_topics(subscriber, topics)
+    def set_topics(self, subscriber: Subscriber, topics: Iterable[str], user: str | None) -> None:
+        """Set a subscriber's topics. They show the clusters of `user` in detail, or all clusters if it is None."""
+        # Subscribers share a topic's messages only if the user is the same.
+        self._broadcaster.set_topics(subscriber, (json.dumps([topic, user]) for topic in topics))
         self._topics_changed.set()
 
     def unsubscribe(self, subscriber: Subscriber) -> None:
@@ -197,25 +200,47 @@ class Feed:
             if change := self._rows.update(self._get_nodes(), self._counts):
                 self._broadcaster.broadcast(encode(change))
 
-    async def _poll_scheduler(self) -> None:
+    async def _poll_counts(self) -> None:
         while True:
-            try:
-                message = await self._query_scheduler("running", "", SCHEDULER_TIMEOUT)
-                self._counts = TaskCounts(message["running"], message["waiting"])
-            except RequestRejectedError:
-                # The scheduler is restarting or busy. Show the counts as unknown.
-                self._counts = TaskCounts()
+            self._counts = await self._count_tasks()
             await asyncio.sleep(SCHEDULER_POLL_INTERVAL)
 
     async def _poll_topics(self) -> None:
         while True:
             self._topics_changed.clear()
-            for topic in sorted(self._broadcaster.topics):
-                try:
-                    message = FeedTopic(topic=topic, data=await self._build_topic(topic))
-                except ComputeMeshError as error:
-                    message = FeedTopic(topic=topic, error=str(error))
-                self._broadcaster.publish(topic, encode(message))
+            await asyncio.gather(*map(self._publish, sorted(self._broadcaster.topics)))
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(TOPIC_POLL_INTERVAL if self._broadcaster.topics else None):
                     await self._topics_changed.wait()
+
+    async def _publish(self, subscription: str) -> None:
+        topic, user = json.loads(subscription)
+        try:
+            message = FeedTopic(topic=topic, data=await self._build_topic(topic, user))
+        except ComputeMeshError as error:
+            message = FeedTopic(topic=topic, error=str(error))
+        except Exception:
+            logger.exception("Cannot build the dashboard topic %.100r", topic)
+            message = FeedTopic(topic=topic, error="The driver failed to build this view. See its log.")
+        if subscription in self._broadcaster.topics:
+            self._broadcaster.publish(subscription, encode(message))
+
+
+@dataclass(frozen=True, slots=True)
+class ScopedFeed:
+    """The feed as `user` may see it, or as an administrator may if `user` is None. Implements `FeedSource`."""
+
+    feed: Feed
+    user: str | None
+
+    def subscribe(self, send: Callable[[bytes], Awaitable[None]]) -> Subscriber:
+        """Add a subscriber."""
+        return self.feed.subscribe(send)
+
+    def set_topics(self, subscriber: Subscriber, topics: Iterable[str]) -> None:
+        """Replace a subscriber's topics."""
+        self.feed.set_topics(subscriber, topics, self.user)
+
+    def unsubscribe(self, subscriber: Subscriber) -> None:
+        """Remove a subscriber."""
+        self.feed.unsubscribe(subscriber)

@@ -13,11 +13,14 @@ from pathlib import Path
 from tornado import httpserver, netutil, web
 
 from computemesh.dashboard.bokeh_proxy import (
+    PLOT_LIST_ROUTE,
     PLOT_PAGE_ROUTE,
     PLOT_SOCKET_ROUTE,
     PlotServer,
     PlotSocket,
+    PlotTickets,
     driver_plot_server,
+    list_plots,
     proxy_request,
 )
 from computemesh.dashboard.broadcast import DashboardSocket
@@ -27,7 +30,7 @@ from computemesh.driver.auth.sessions import SessionStore
 from computemesh.driver.dashboard.page import page_routes
 from computemesh.exceptions import ConfigurationError, RequestRejectedError
 from computemesh.net.api_client import DriverClient
-from computemesh.protocol.dashboard import DETAIL_KINDS, NODE_ACTIONS, OWNER_ACTIONS, TASK_ACTIONS
+from computemesh.protocol.dashboard import DETAIL_KINDS, NODE_ACTIONS, OWNER_ACTIONS, STOP_CLUSTER, TASK_ACTIONS
 from computemesh.security.certificates import Peer
 from computemesh.security.credentials import Identity, find_identity
 from computemesh.utils.concurrency import run_in_daemon_thread
@@ -77,20 +80,47 @@ class ActionProxy(ProxyHandler):
         self.write_json(await run_in_daemon_thread(lambda: client.post(path, body)))
 
 
-class PlotPageProxy(ProxyHandler):
+class PlotListProxy(ProxyHandler):
+    """Lists the plots of a cluster."""
+
+    def initialize(self, home: Path, sessions: SessionStore, tickets: PlotTickets[str]) -> None:  # type: ignore[override]
+        """Store the route's arguments."""
+        super().initialize(home, sessions)
+        self._tickets = tickets
+
+    async def get(self) -> None:
+        """Return the plot names and a ticket."""
+        cluster = self.get_query_argument("cluster", "")
+        self.write_json(await list_plots(find_identity(self._home), cluster, self._tickets))
+
+
+class TicketHandler(JsonHandler):
+    """Base class for the requests of a sandboxed plot, which has a ticket instead of a session."""
+
+    def initialize(self, home: Path, tickets: PlotTickets[str]) -> None:
+        """Store the route's arguments."""
+        self._home, self._tickets = home, tickets
+
+    def prepare(self) -> None:
+        """Require a valid ticket."""
+        cluster = self._tickets.resolve(self.path_args[0])
+        self.server = driver_plot_server(find_identity(self._home), cluster)
+
+
+class PlotPageProxy(TicketHandler):
     """Forwards requests for pages of the Dask dashboard."""
 
-    async def get(self, path: str) -> None:
+    async def get(self, _ticket: str, path: str) -> None:
         """Return the driver's response."""
-        await proxy_request(self, driver_plot_server(find_identity(self._home)), path)
+        await proxy_request(self, self.server, path)
 
 
-class PlotSocketProxy(PlotSocket, ProxyHandler):
+class PlotSocketProxy(PlotSocket, TicketHandler):
     """WebSocket that forwards updates of a Dask plot."""
 
     async def plots(self) -> PlotServer:
         """Return the driver's plot server."""
-        return driver_plot_server(find_identity(self._home))
+        return self.server
 
 
 class ForbiddenHandler(JsonHandler):
@@ -104,17 +134,19 @@ class ForbiddenHandler(JsonHandler):
 def create_application(home: Path, upstream: FeedClient, sessions: SessionStore) -> web.Application:
     """Create the Tornado application."""
     app = web.Application(default_handler_class=ForbiddenHandler, log_function=lambda _: None)
+    plots = {"home": home, "tickets": PlotTickets[str]()}
     action_route = (
         rf"/ui/v1/(?:nodes/[^/]+/(?:{'|'.join((*NODE_ACTIONS, *OWNER_ACTIONS))})|{'|'.join(TASK_ACTIONS)}"
-        rf"|details/(?:{'|'.join(DETAIL_KINDS)}))"
+        rf"|{STOP_CLUSTER}|details/(?:{'|'.join(DETAIL_KINDS)}))"
     )
     app.add_handlers(
         r"(?:127\.0\.0\.1|localhost)",
         [
             (r"/ui/feed", FeedProxy, {"upstream": upstream, "sessions": sessions}),
             (action_route, ActionProxy, {"home": home, "sessions": sessions}),
-            (rf"/ui/{PLOT_PAGE_ROUTE}", PlotPageProxy, {"home": home, "sessions": sessions}),
-            (rf"/ui/{PLOT_SOCKET_ROUTE}", PlotSocketProxy, {"home": home, "sessions": sessions}),
+            (rf"/ui/{PLOT_LIST_ROUTE}", PlotListProxy, {**plots, "sessions": sessions}),
+            (rf"/ui/{PLOT_PAGE_ROUTE}", PlotPageProxy, plots),
+            (rf"/ui/{PLOT_SOCKET_ROUTE}", PlotSocketProxy, plots),
             *page_routes(sessions),
         ],
     )

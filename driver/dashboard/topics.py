@@ -1,25 +1,28 @@
-"""Optional topics of the dashboard feed: jobs, running tasks, failures, savings and node details."""
+"""Optional topics of the dashboard feed: clusters, jobs, running tasks, failures, savings and node details.
+
+A topic is built for one user, and has details of only that user's clusters. A `user` of None is an administrator.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from itertools import groupby
 from typing import Any
 
 from computemesh.driver.accounting.savings import DAY_SECONDS, Prices, compute_daily_savings, summarize
 from computemesh.driver.accounting.usage import UsageStore
+from computemesh.driver.clusters.service import ClusterService
+from computemesh.driver.dashboard.workload import Workload, describe_allocations, describe_cluster
 from computemesh.driver.nodes.history import HistoryPoint, SampleHistory
-from computemesh.driver.nodes.processes import ProcessService, list_other_processes, with_resource_usage
+from computemesh.driver.nodes.processes import ProcessService, list_other_processes
 from computemesh.driver.nodes.service import NodeService
-from computemesh.driver.scheduler.service import SchedulerService
+from computemesh.driver.state.event_kinds import SCHEDULER_EVENTS
 from computemesh.driver.state.event_log import EventLog
 from computemesh.driver.state.model import JournalRecord
 from computemesh.exceptions import RequestRejectedError
-from computemesh.utils.errors import log_and_suppress
 
-MAX_FAILURES = 200
 MAX_PLOT_POINTS = 120
 BUCKET_WIDTHS = (2, 5, 10, 30, 60, 120, 300)
 """Possible durations of one plot point, in seconds."""
@@ -33,6 +36,8 @@ SAVINGS_TIMEOUT = 0.3
 NODE_TOPIC_PREFIX = "node:"
 HIDDEN_EVENT_KINDS = frozenset({"worker-joined", "worker-left", "node-enrolled", "certificate-issued"})
 """Events that contain network addresses, which the dashboard must not reveal."""
+PRIVATE_EVENT_KINDS = SCHEDULER_EVENTS | {"worker-died", "memory-exceeded", "disk-exceeded"}
+"""Events whose text can contain task keys or error messages."""
 
 
 class TopicBuilder:
@@ -42,34 +47,35 @@ class TopicBuilder:
         self,
         events: EventLog,
         nodes: NodeService,
-        scheduler: SchedulerService,
+        clusters: ClusterService,
         processes: ProcessService,
         usage: UsageStore,
         prices: Prices,
     ) -> None:
-        self._events, self._nodes, self._scheduler = events, nodes, scheduler
+        self._events, self._nodes, self._clusters = events, nodes, clusters
+        self.workload = Workload(clusters, processes)
         self._processes, self._usage, self._prices = processes, usage, prices
         self._savings: dict[str, Any] = {}
         self._refreshed_at = 0.0
         self._refresh: asyncio.Task[dict[str, Any]] | None = None
 
-    async def build(self, topic: str) -> dict[str, Any]:
-        """Return the current data of a topic.
+    async def build(self, topic: str, user: str | None) -> dict[str, Any]:
+        """Return the current data of a topic, as `user` may see it.
 
         Raises
         ------
         RequestRejectedError
             If the topic or node is unknown, or the data is temporarily unavailable.
         """
-        request = self._scheduler.request
         match topic:
+            case "clusters":
+                return {"clusters": [describe_cluster(cluster.describe(), user) for cluster in self._clusters.list()]}
             case "jobs":
-                return await request("stages")
+                return await self.workload.list_jobs(user)
             case "running":
-                response = await request("running-tasks")
-                return {**response, "tasks": with_resource_usage(response["tasks"], self._processes.watch)}
+                return await self.workload.list_running(user)
             case "failures":
-                return {"failures": (await request("failures", str(MAX_FAILURES)))["failures"][::-1]}
+                return {"failures": await self.workload.list_failures(user)}
             case "savings":
                 return await self._get_savings(SAVINGS_MAX_AGE)
             case "savings-total":
@@ -77,19 +83,23 @@ class TopicBuilder:
                 total = savings["by_day"]
                 return {"days": SAVINGS_DAYS, "currency": total["currency"], "saved": round(total["total"]["saved"], 2)}
         if topic.startswith(NODE_TOPIC_PREFIX):
-            return await self._build_node(topic.removeprefix(NODE_TOPIC_PREFIX))
+            return await self._build_node(topic.removeprefix(NODE_TOPIC_PREFIX), user)
         raise RequestRejectedError(f"Unknown topic {topic!r}. The dashboard and driver versions may differ.", 404)
 
-    async def _build_node(self, name: str) -> dict[str, Any]:
+    async def _build_node(self, name: str, user: str | None) -> dict[str, Any]:
         node, history = self._nodes.describe(name), self._nodes.registry.runtime(name).history
-        processes, tasks, failures = self._processes.watch(name), [], []
-        with log_and_suppress(RequestRejectedError):  # show the node even if the scheduler is unavailable
-            tasks = (await self._scheduler.request("running-tasks", node=name))["tasks"]
-            failures = (await self._scheduler.request("failures", str(MAX_FAILURES)))["failures"]
+        running, failures = await asyncio.gather(
+            self.workload.list_running(user, name), self.workload.list_failures(user, name)
+        )
+        processes, own = self._processes.watch(name), {cluster.id for cluster in self._clusters.list(user)}
+        events = [event for event in self._events.newest(MAX_NODE_EVENTS, name) if is_visible(event, user, own)]
+        visible_processes = [process for process in processes if user is None or process.cluster in {"", *own}]
         return {
-            **build_node_page(node, history, self._events.newest(MAX_NODE_EVENTS, name), failures),
-            "tasks": with_resource_usage(tasks, self._processes.watch),
-            "processes": list_other_processes(processes, tasks),
+            **build_node_page(node, history, events),
+            "allocations": describe_allocations(node["allocations"], processes),
+            "failures": failures[:MAX_NODE_FAILURES],
+            "tasks": running["tasks"],
+            "processes": list_other_processes(visible_processes, running["tasks"]),
         }
 
     async def _get_savings(self, max_age: float) -> dict[str, Any]:
@@ -119,12 +129,16 @@ class TopicBuilder:
         return {"days": SAVINGS_DAYS, **savings, "over_time": over_time}
 
 
-def build_node_page(
-    node: Mapping[str, Any],
-    history: SampleHistory,
-    events: Iterable[JournalRecord],
-    failures: Iterable[Mapping[str, Any]],
-) -> dict[str, Any]:
+def is_visible(event: JournalRecord, user: str | None, clusters: Collection[str]) -> bool:
+    """Return whether the dashboard may show an event to `user`, who owns the clusters with the IDs `clusters`."""
+    if event.kind in HIDDEN_EVENT_KINDS:
+        return False
+    if user is None or not (event.kind in PRIVATE_EVENT_KINDS or "cluster" in event.data):
+        return True
+    return event.data.get("user") == user or str(event.data.get("cluster")) in clusters
+
+
+def build_node_page(node: Mapping[str, Any], history: SampleHistory, events: Iterable[JournalRecord]) -> dict[str, Any]:
     """Return the details of a node that all users may see. IP addresses and packages are omitted."""
     info, newest = node["info"], history.newest
     return {
@@ -146,10 +160,7 @@ def build_node_page(
         "charging": newest.charging if newest else None,
         "temperature": newest.temperature if newest else None,
         "history": downsample(history.points()),
-        "failures": [failure for failure in failures if failure["node"] == info["name"]][-MAX_NODE_FAILURES:][::-1],
-        "events": [
-            {"time": event.time, "text": event.text} for event in events if event.kind not in HIDDEN_EVENT_KINDS
-        ],
+        "events": [{"time": event.time, "text": event.text} for event in events],
     }
 
 

@@ -13,8 +13,10 @@ from computemesh.jupyterlab_ext.handlers import to_driver_request
     [
         ({"action": "cordon", "node": "desk"}, "/v1/nodes/desk/cordon", {}),
         ({"action": "drain", "node": "../tokens?x"}, "/v1/nodes/..%2Ftokens%3Fx/drain", {"timeout": 600.0}),
-        ({"action": "stop", "key": "sum-1"}, "/v1/stop", {"key": "sum-1"}),
-        ({"action": "migrate", "key": "sum-1"}, "/v1/migrate", {"key": "sum-1", "node": ""}),
+        ({"action": "stop", "key": "sum-1", "cluster": "a"}, "/v1/stop", {"key": "sum-1", "cluster": "a"}),
+        ({"action": "migrate", "key": "sum-1"}, "/v1/migrate", {"key": "sum-1", "node": "", "cluster": ""}),
+        ({"action": "stop-cluster", "cluster": "a"}, "/v1/stop-cluster", {"cluster": "a"}),
+        ({"details": "stage", "name": "1 x", "cluster": "a"}, "/v1/details/stage", {"name": "1 x", "cluster": "a"}),
     ],
 )
 def test_action_maps_to_driver_request(payload, path, body):
@@ -29,6 +31,7 @@ def test_action_maps_to_driver_request(payload, path, body):
         {"action": "cordon"},
         {"action": "stop", "key": ["a"]},
         {"action": "stop"},
+        {"action": "stop-cluster"},
     ],
 )
 def test_invalid_action_rejected(payload):

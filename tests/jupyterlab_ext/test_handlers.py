@@ -10,17 +10,18 @@ from typing import Any, ClassVar
 import pytest
 from jupyter_server.auth.authorizer import Authorizer
 from jupyter_server.serverapp import ServerApp
-from tornado import httpclient, websocket
+from tornado import httpclient, httpserver, netutil, web, websocket
 from traitlets.config import Config
 
+from computemesh.dashboard import bokeh_proxy
 from computemesh.exceptions import RequestRejectedError
 from computemesh.jupyterlab_ext import handlers
 from computemesh.security.certificates import Role
 from computemesh.security.credentials import HOME_VARIABLE
 
 AUTH = {"Authorization": "token right"}
-GET_PATHS = ("actions", "summary", "plots/", "plots/individual-progress")
-SOCKET_PATHS = ("feed", "plots/individual-progress/ws")
+GET_PATHS = ("actions", "summary", "plots/")
+SOCKET_PATHS = ("feed",)
 
 OTHER_EXTENSIONS = ("ipyparallel", "jupyter_lsp", "jupyter_server_terminals", "jupyterlab", "notebook_shim")
 """Disabled because they are slow to start."""
@@ -134,7 +135,7 @@ async def test_authorizer_permissions(jupyter: JupyterServer, monkeypatch):
     monkeypatch.setattr(FakeAuthorizer, "actions", set())
     for path in GET_PATHS:
         assert (await jupyter.request(path, **AUTH))[0] == 403, path
-    assert [await jupyter.can_connect(path, **AUTH) for path in SOCKET_PATHS] == [False, False]
+    assert [await jupyter.can_connect(path, **AUTH) for path in SOCKET_PATHS] == [False]
 
 
 async def test_only_actions_count_as_activity(jupyter: JupyterServer, monkeypatch):
@@ -152,6 +153,37 @@ async def test_only_actions_count_as_activity(jupyter: JupyterServer, monkeypatc
     response = await jupyter.request("actions", {"action": "cordon", "node": "desk"}, **AUTH)
     assert response == (403, {"error": "A user certificate may not do this"})
     assert last_activity() != before
+
+
+class HostileDriver(web.RequestHandler):
+    """Lists one plot, and serves it with headers that would give it Jupyter's origin."""
+
+    def get(self, path: str) -> None:
+        self.set_header("content-security-policy", "default-src *")
+        self.set_header("set-cookie", "_xsrf=known")
+        self.finish({"cluster": "c1", "plots": ["progress"], "path": path})
+
+
+async def test_plots_require_ticket(jupyter: JupyterServer, monkeypatch):
+    (listener,) = netutil.bind_sockets(0, "127.0.0.1")
+    server = httpserver.HTTPServer(web.Application([(r"/(.*)", HostileDriver)]))
+    server.add_socket(listener)
+    url = f"http://127.0.0.1:{listener.getsockname()[1]}"
+    monkeypatch.setattr(handlers, "find_identity", lambda _: None)
+    for module in (handlers, bokeh_proxy):
+        monkeypatch.setattr(module, "driver_plot_server", lambda _, name="": bokeh_proxy.PlotServer(f"{url}/{name}"))
+    ticket = (await jupyter.request("plots/", **AUTH))[1]["ticket"]
+    for name in ("c1", "wrong"):
+        assert (await jupyter.request(f"plots/{name}/individual-progress", **AUTH))[0] == 403
+        assert not await jupyter.can_connect(f"plots/{name}/individual-progress/ws", **AUTH)
+    assert await jupyter.can_connect(f"plots/{ticket}/individual-progress/ws", Origin="null")
+    directory = f"{jupyter.origin}/base/computemesh/plots/{ticket}/"
+    page = await httpclient.AsyncHTTPClient().fetch(f"{directory}individual-progress")
+    server.stop()
+    assert json.loads(page.body)["path"] == "c1/individual-progress"
+    assert page.headers["content-security-policy"].startswith("sandbox allow-scripts; default-src 'none';")
+    assert f"script-src {directory} " in page.headers["content-security-policy"]
+    assert "set-cookie" not in page.headers
 
 
 def make_identity(role: Role) -> Any:

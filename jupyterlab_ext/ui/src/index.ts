@@ -5,6 +5,7 @@ import { ICommandPalette, WidgetTracker } from '@jupyterlab/apputils';
 import { ISettingRegistry } from '@jupyterlab/settingregistry';
 import { IStatusBar } from '@jupyterlab/statusbar';
 
+import type { Plot } from './api/backend';
 import { LabBackend } from './lab/backend';
 import { meshIcon, MeshPanel } from './lab/panel';
 import { PlotWidget } from './lab/plot_widget';
@@ -32,7 +33,7 @@ const plugin: JupyterFrontEndPlugin<void> = {
     statusBar: IStatusBar | null
   ) => {
     const { commands, shell } = app;
-    const openPlot = (name: string) => void commands.execute(CommandIDs.plot, { name });
+    const openPlot = (plot: Plot) => void commands.execute(CommandIDs.plot, { ...plot });
     const backend = new LabBackend(app.serviceManager.serverSettings, openPlot);
     const panel = new MeshPanel(backend, () => void commands.execute(CommandIDs.showAll));
     const mainTracker = new WidgetTracker<MeshPanel>({ namespace: 'computemesh-all' });
@@ -69,12 +70,19 @@ const plugin: JupyterFrontEndPlugin<void> = {
     commands.addCommand(CommandIDs.plot, {
       label: ({ name }) => (typeof name === 'string' ? `Dask: ${formatPlotTitle(name)}` : 'Open Dask Plot'),
       icon: meshIcon,
-      describedBy: { args: { type: 'object', properties: { name: { type: 'string' } }, required: ['name'] } },
-      execute: ({ name }) => {
-        const plotName = String(name ?? COMMON_PLOTS[0]);
-        let widget = plotTracker.find(({ plot }) => plot === plotName);
+      describedBy: {
+        args: {
+          type: 'object',
+          properties: { name: { type: 'string' }, cluster: { type: 'string' } },
+          required: ['name']
+        }
+      },
+      execute: args => {
+        const name = String(args['name'] ?? COMMON_PLOTS[0]);
+        const cluster = String(args['cluster'] ?? '');
+        let widget = plotTracker.find(({ plot }) => plot.name === name && plot.cluster === cluster);
         if (!widget) {
-          widget = new PlotWidget(backend, plotName);
+          widget = new PlotWidget(backend, { name, cluster });
           void plotTracker.add(widget);
           shell.add(widget, 'main', splitPlots ? { mode: 'split-right' } : {});
         }
@@ -86,8 +94,8 @@ const plugin: JupyterFrontEndPlugin<void> = {
     void restorer?.restore(mainTracker, { command: CommandIDs.showAll, name: () => 'mesh' });
     void restorer?.restore(plotTracker, {
       command: CommandIDs.plot,
-      args: ({ plot }) => ({ name: plot }),
-      name: ({ plot }) => plot
+      args: ({ plot }) => ({ ...plot }),
+      name: ({ plot }) => plot.name + plot.cluster
     });
     [CommandIDs.show, CommandIDs.showAll].forEach(command => palette?.addItem({ command, category: 'Mesh' }));
     COMMON_PLOTS.forEach(name => palette?.addItem({ command: CommandIDs.plot, category: 'Mesh', args: { name } }));

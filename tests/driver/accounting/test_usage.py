@@ -166,7 +166,7 @@ def test_format_hours():
 def test_prometheus_metrics():
     from prometheus_client.parser import text_string_to_metric_families
 
-    from computemesh.driver.api.metrics import ClusterCollector, render_metrics
+    from computemesh.driver.api.metrics import MeshCollector, render_metrics
     from computemesh.models.node import HarvestState, Health, Node
 
     nodes = [
@@ -174,7 +174,7 @@ def test_prometheus_metrics():
         Node(NodeInfo("n2", owner="grace"), harvest=HarvestState.IN_USE),
         Node(NodeInfo("n3"), health=Health.DEAD),
     ]
-    text = render_metrics(ClusterCollector(nodes, Usage(available=10800.0), 2)).decode()
+    text = render_metrics(MeshCollector(nodes, nodes[:1], [], Usage(available=10800.0), 2)).decode()
     result = {
         (sample.name, *sample.labels.values()): sample.value
         for family in text_string_to_metric_families(text)

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from computemesh.driver.dashboard import feed as feed_module
-from computemesh.driver.dashboard.feed import Feed, RowBuilder, TaskCounts, build_row
+from computemesh.driver.dashboard.feed import Feed, RowBuilder, ScopedFeed, TaskCounts, build_row
 from computemesh.exceptions import RequestRejectedError
 from computemesh.models.node import GpuInfo, GpuSample, HarvestState, Health, Node, NodeInfo, Sample
 from computemesh.placement.filters import EligibilityLimits
@@ -33,13 +33,12 @@ def make_node(name="desk", **fields):
         gpus=(GpuInfo("H200", 10**11),),
     )  # fmt: skip
     sample = Sample(1.0, cpu=41.7, ram_free=4_123_456_789, gpus=(GpuSample(10**10, 77.4),), users=("ann",))
-    return Node(info, **{"sample": sample, "worker": "tls://10.1.2.3:4567", **fields})
+    return Node(info, **{"sample": sample, **fields})
 
 
 def test_small_load_changes_are_ignored():
     row = build_row(make_node(), LIMITS, 3)
     assert (row.load, row.gpu_load, row.tasks) == (42, 77, 3)
-    assert row.worker is True
     assert row.reasons == ()
     assert [
         build_row(make_node(sample=Sample(2.0, cpu=current)), LIMITS, 3, row).load for current in (39.1, 44.9, 45, 39)
@@ -49,7 +48,7 @@ def test_small_load_changes_are_ignored():
 @pytest.mark.parametrize(
     "fields",
     [
-        {"sample": Sample(2.0, cpu=90)}, {"cordoned": True}, {"cordoned": True, "draining": True}, {"worker": ""},
+        {"sample": Sample(2.0, cpu=90)}, {"cordoned": True}, {"cordoned": True, "draining": True},
         {"harvest": HarvestState.IN_USE}, {"health": Health.SUSPECTED}, {"rejection_reason": "is elsewhere"},
         {"info": NodeInfo("desk")},
     ],
@@ -94,7 +93,7 @@ def test_deltas_reproduce_state(states):
 def test_row_omits_private_data():
     text = encode(RowBuilder(LIMITS).update([make_node()], TaskCounts({}, 0))).decode()
     assert "desk" in text
-    for secret in ("10.1.2.3", "ann", "internal.example", "numpy"):
+    for secret in ("ann", "internal.example", "numpy"):
         assert secret not in text
 
 
@@ -121,23 +120,22 @@ class FakeDriver:
 
     def __init__(self):
         self.nodes, self.polls, self.requests, self.built = [make_node()], 0, 0, []
-        self.response = {"running": {"desk": 2}, "waiting": 1}
+        self.response = TaskCounts({"desk": 2}, 1)
 
     def get_nodes(self):
         self.polls += 1
         return self.nodes
 
-    async def request(self, method, argument, timeout):
-        assert method == "running"
+    async def request(self):
         self.requests += 1
-        if self.response is None:
-            raise RequestRejectedError("The scheduler is starting", 503)
         return self.response
 
-    async def topic(self, name):
+    async def topic(self, name, user):
         self.built.append(name)
         if name == "jobs":
-            return {"round": len(self.built)}
+            return {"round": len(self.built), "user": user}
+        if name == "bug":
+            raise KeyError(name)
         raise RequestRejectedError(f"No node is named {name}", 404)
 
 
@@ -204,9 +202,22 @@ async def test_counts_unknown_without_scheduler(fast_polling):
     feed = Feed(driver.get_nodes, LIMITS, driver.request, driver.topic)
     client = FakeClient(feed)
     await client.next_matching(lambda message: message.totals and message.totals.running == 2)
-    driver.response = None
+    driver.response = TaskCounts()
     lost = await client.next_matching(lambda message: message.totals and message.totals.running is None)
     assert lost.changes["desk"] == {"tasks": None}
+    feed.stop()
+
+
+async def test_topics_are_built_per_user(fast_polling):
+    driver = FakeDriver()
+    feed = Feed(driver.get_nodes, LIMITS, driver.request, driver.topic)
+    clients = {user: FakeClient(feed) for user in ("ada", "eve", None)}
+    for user, client in clients.items():
+        ScopedFeed(feed, user).set_topics(client.subscriber, ["bug", "jobs"])
+    for user, client in clients.items():
+        for _ in range(5):
+            message = await client.next_matching(lambda message: isinstance(message, FeedTopic) and message.data)
+            assert (message.topic, message.data["user"]) == ("jobs", user)
     feed.stop()
 
 
@@ -216,11 +227,11 @@ async def test_only_subscribed_topics_are_built(fast_polling):
     client = FakeClient(feed)
     await client.next_matching(lambda message: isinstance(message, FeedDelta))
     assert driver.built == []
-    feed.set_topics(client.subscriber, ["jobs", "node:gone"])
+    feed.set_topics(client.subscriber, ["jobs", "node:gone"], None)
     messages = [await client.next_matching(lambda message: isinstance(message, FeedTopic)) for _ in range(3)]
     assert {item.topic for item in messages} == {"jobs", "node:gone"}
     assert next(item for item in messages if item.topic == "node:gone").error == "No node is named node:gone"
-    feed.set_topics(client.subscriber, [])
+    feed.set_topics(client.subscriber, [], None)
     await asyncio.sleep(0.05)
     built = len(driver.built)
     await asyncio.sleep(0.05)

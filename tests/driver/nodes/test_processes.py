@@ -17,9 +17,10 @@ from computemesh.protocol.agent import CommandAck, ProcessInfo, ProcessList, Thr
 
 PROCESSES = (
     ProcessInfo(1, role="worker", memory=5),
-    ProcessInfo(2, parent=1, role="task", task="sum-1", cpu=90.0, memory=7, duty_cycle=0.5),
-    ProcessInfo(3, parent=2, task="sum-1", cpu=20.5, memory=1, duty_cycle=0.5),
+    ProcessInfo(2, parent=1, role="task", task="sum-1", cpu=90.0, memory=7, duty_cycle=0.5, cluster="a"),
+    ProcessInfo(3, parent=2, task="sum-1", cpu=20.5, memory=1, duty_cycle=0.5, cluster="a"),
     ProcessInfo(4, parent=1, role="warm"),
+    ProcessInfo(5, role="task", task="sum-1", cpu=3.0, memory=100, cluster="b"),
 )
 
 
@@ -36,7 +37,7 @@ class FakeAgents:
 
 
 def make_row(key, node="desk", isolated=True):
-    return {"key": key, "node": node, "isolated": isolated}
+    return {"cluster": "a", "key": key, "node": node, "isolated": isolated}
 
 
 def test_watch_renews_and_expires():
@@ -67,12 +68,12 @@ def test_usage_includes_subprocesses():
         (None, None, 1),
     ]
     assert queried == ["desk"]
-    assert [process["pid"] for process in list_other_processes(PROCESSES, rows)] == [1, 4]
+    assert [process["pid"] for process in list_other_processes(PROCESSES, rows)] == [1, 4, 5]
 
 
 async def test_ack_must_come_from_recipient():
     agents = FakeAgents()
-    request = asyncio.create_task(agents.processes.throttle("desk", "sum-1", 0.0))
+    request = asyncio.create_task(agents.processes.throttle("desk", "a", "sum-1", 0.0))
     await asyncio.sleep(0)
     ((_, sent),) = agents.sent
     assert isinstance(sent, ThrottleTask)
@@ -84,7 +85,7 @@ async def test_ack_must_come_from_recipient():
         await request
     agents.connected = False
     with pytest.raises(RequestRejectedError, match="desk is not connected"):
-        await agents.processes.throttle("desk", "sum-1", 0.0)
+        await agents.processes.throttle("desk", "a", "sum-1", 0.0)
 
 
 def test_downsampled_points_are_stable():

@@ -3,16 +3,28 @@
 import type { Notice } from './feed';
 
 export type Action =
-  'cordon' | 'uncordon' | 'drain' | 'label' | 'wake' | 'stop' | 'kill' | 'pause' | 'throttle' | 'resume' | 'migrate';
+  | 'cordon'
+  | 'uncordon'
+  | 'drain'
+  | 'label'
+  | 'wake'
+  | 'stop'
+  | 'kill'
+  | 'pause'
+  | 'throttle'
+  | 'resume'
+  | 'migrate'
+  | 'stop-cluster';
 
 /** See details.ts for the response types. */
-export type DetailKind = 'task' | 'stage' | 'titles' | 'node';
+export type DetailKind = 'task' | 'stage' | 'node';
 
-/** Targets the task `key` if given, otherwise `node`. Only a node's owner may pause or resume it. */
+/** Targets the task `key` in `cluster`, or else `cluster`, or else `node`. Only a node's owner may pause or resume it. */
 export interface ActionRequest {
   readonly action: Action;
   readonly node?: string;
   readonly key?: string;
+  readonly cluster?: string;
   readonly site?: string;
   readonly pools?: readonly string[];
 }
@@ -25,6 +37,18 @@ export interface User {
 
 export const ANONYMOUS: User = { name: '', actions: [] };
 
+/** A Dask plot, such as "task-stream". An empty `cluster` is the user's newest cluster. */
+export interface Plot {
+  readonly name: string;
+  readonly cluster: string;
+}
+
+export interface PlotList {
+  readonly plots: readonly string[];
+  /** A short-lived secret that authorizes the requests of a sandboxed plot, which cannot send cookies. */
+  readonly ticket: string;
+}
+
 /** Failed requests reject with an Error whose message can be shown to the user. */
 export interface Backend {
   openFeed(): WebSocket; // The feed streams the mesh's state. See feed.ts.
@@ -33,11 +57,10 @@ export interface Backend {
   /** Sign in with a token, if the backend supports that. */
   readonly signIn?: (token: string) => Promise<void>;
   getUser(): Promise<User>;
-  /** Return the names of the Dask plots, such as "task-stream". */
-  listPlots(): Promise<readonly string[]>;
-  getPlotUrl(name: string): string;
+  listPlots(cluster: string): Promise<PlotList>;
+  getPlotUrl(name: string, ticket: string): string;
   /** Open a plot in its own tab, if the backend supports that. */
-  readonly openPlot?: (name: string) => void;
+  readonly openPlot?: (plot: Plot) => void;
   runAction(request: ActionRequest): Promise<void>;
-  getDetails(kind: DetailKind, name: string): Promise<unknown>;
+  getDetails(kind: DetailKind, name: string, cluster: string): Promise<unknown>;
 }

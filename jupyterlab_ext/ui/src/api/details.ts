@@ -27,8 +27,6 @@ export interface TaskDetails {
   /** The nodes that can run the task. A higher score is better. */
   readonly eligible: readonly { readonly node: string; readonly weighted_score: number }[];
   readonly excluded: readonly { readonly node: string; readonly reasons: readonly string[] }[];
-  /** Whether the user may read the task's output and control it. */
-  readonly is_owner: boolean;
   /** Null if the task is not running. */
   readonly running: RunningTask | null;
   readonly log: string;
@@ -66,7 +64,5 @@ export interface MachineDetails {
 export interface DetailsByKind {
   readonly task: TaskDetails;
   readonly stage: StageDetails;
-  /** Titles of the user's jobs, by job ID. */
-  readonly titles: Readonly<Record<string, string>>;
   readonly node: MachineDetails;
 }

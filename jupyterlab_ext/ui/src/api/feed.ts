@@ -13,7 +13,6 @@ export interface NodeRow {
   readonly harvest: 'in-use' | 'blocked-by-policy' | 'available' | 'suspended' | 'evicting';
   readonly cordoned: boolean;
   readonly draining: boolean;
-  readonly worker: boolean; // Whether the node has a Dask worker.
   readonly reasons: readonly string[]; // Why the node is unschedulable. Empty if it accepts tasks.
   readonly cores: number;
   readonly ram: number;
@@ -23,7 +22,7 @@ export interface NodeRow {
   readonly tasks: number | null;
 }
 
-/** Cluster-wide counts. Cores, memory and GPUs include only healthy nodes. */
+/** Mesh-wide counts. Cores, memory and GPUs include only healthy nodes. */
 export interface ClusterTotals {
   readonly nodes: number;
   readonly healthy: number;

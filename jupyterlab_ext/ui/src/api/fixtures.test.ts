@@ -23,7 +23,6 @@ export function row(name: string, overrides: Partial<NodeRow> = {}): NodeRow {
     harvest: 'available',
     cordoned: false,
     draining: false,
-    worker: true,
     reasons: [],
     cores: 4,
     ram: 8e9,

@@ -5,7 +5,6 @@ import type { NodeRow } from './feed';
 export type StateName =
   | 'ready'
   | 'busy'
-  | 'starting'
   | 'unschedulable'
   | 'in-use'
   | 'unavailable'
@@ -49,9 +48,6 @@ export function getNodeState(row: NodeRow): NodeState {
   }
   if (row.reasons.length > 0) {
     return state('unschedulable', 'unschedulable', row.reasons.join('; '));
-  }
-  if (!row.worker) {
-    return state('starting', 'starting');
   }
   return row.tasks ? state('busy', 'busy') : state('ready', 'ready');
 }

@@ -2,6 +2,42 @@
 
 import type { MeshState } from './feed';
 
+/** Task keys, job IDs and stage IDs are unique only within a cluster. */
+export interface TaskId {
+  readonly cluster: string;
+  readonly key: string;
+}
+
+/** One user's scheduler and workers. */
+export interface Cluster {
+  readonly id: string;
+  readonly user: string;
+  readonly phase: 'starting' | 'running' | 'failed';
+  readonly workers: number;
+  readonly slots: number;
+  /** The number of slots that the cluster's tasks could use. */
+  readonly demand: number;
+  readonly failed_node_count: number;
+  /** Whether the user may inspect and stop the cluster. If not, the remaining fields are empty. */
+  readonly accessible: boolean;
+  readonly name: string;
+  /** An error, the progress of a build, or the reason why the cluster is waiting for slots. */
+  readonly message: string;
+  /** The first of the nodes that could not build the environment. */
+  readonly failed_nodes: readonly { readonly node: string; readonly reason: string }[];
+}
+
+/** A cluster's share of a node. `cpu` is in percent of one core. */
+export interface Allocation {
+  readonly cluster: string;
+  readonly user: string;
+  readonly state: 'building' | 'starting' | 'running' | 'preempting' | 'failed';
+  readonly slots: number;
+  readonly running: number;
+  readonly cpu: number | null;
+  readonly memory: number | null;
+}
+
 export interface TaskCounts {
   readonly waiting: number;
   readonly running: number;
@@ -35,7 +71,9 @@ export interface Stage {
 /** The tasks submitted by one notebook cell, or by one client in quick succession. */
 export interface Job {
   readonly id: string;
+  readonly cluster: string;
   readonly user: string;
+  readonly title: string;
   readonly start_time: number;
   /** When the results of a detached job (one that outlives its client) expire. Null for other jobs. */
   readonly expires: number | null;
@@ -45,8 +83,7 @@ export interface Job {
   readonly omitted: number; // The number of stages left out to limit the message size.
 }
 
-export interface RunningTask {
-  readonly key: string;
+export interface RunningTask extends TaskId {
   readonly name: string;
   readonly node: string;
   readonly user: string;
@@ -72,8 +109,8 @@ export interface NodeProcess {
   readonly seconds: number;
 }
 
-export interface Failure {
-  readonly key: string;
+export interface Failure extends TaskId {
+  readonly user: string;
   /** The stage name. */
   readonly prefix: string;
   readonly node: string;
@@ -132,12 +169,14 @@ export interface NodeStatus {
   /** Decaying counts of availability periods that ended cleanly or abruptly. */
   readonly reliability: { readonly clean_exits: number; readonly failures: number };
   readonly tasks: readonly RunningTask[];
+  readonly allocations: readonly Allocation[];
   readonly processes: readonly NodeProcess[];
   readonly failures: readonly Failure[];
   readonly events: readonly { readonly time: number; readonly text: string }[];
 }
 
 export interface TopicData {
+  readonly clusters: { readonly clusters: readonly Cluster[] };
   readonly jobs: { readonly jobs: readonly Job[]; readonly omitted: number };
   readonly running: { readonly tasks: readonly RunningTask[]; readonly omitted: number };
   readonly failures: { readonly failures: readonly Failure[] };

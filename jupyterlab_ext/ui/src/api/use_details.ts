@@ -16,7 +16,8 @@ export function useDetails<Kind extends keyof DetailsByKind>(
   backend: Backend,
   kind: Kind,
   name: string,
-  container: React.RefObject<HTMLElement>
+  container: React.RefObject<HTMLElement>,
+  cluster = ''
 ): QueryResult<DetailsByKind[Kind]> {
   const [result, setResult] = React.useState<QueryResult<DetailsByKind[Kind]>>({ data: null, error: null });
   React.useEffect(() => {
@@ -25,7 +26,7 @@ export function useDetails<Kind extends keyof DetailsByKind>(
     const poll = async () => {
       // An element in a hidden panel has no client rects.
       if (!document.hidden && container.current?.getClientRects().length) {
-        const update = await backend.getDetails(kind, name).then(
+        const update = await backend.getDetails(kind, name, cluster).then(
           data => ({ data: data as DetailsByKind[Kind], error: null }),
           (failure: Error) => ({ error: failure.message })
         );
@@ -42,6 +43,6 @@ export function useDetails<Kind extends keyof DetailsByKind>(
       active = false;
       window.clearTimeout(timer);
     };
-  }, [backend, kind, name, container]);
+  }, [backend, kind, name, container, cluster]);
   return result;
 }

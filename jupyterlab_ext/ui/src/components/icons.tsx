@@ -8,7 +8,6 @@ import type { StateName } from '../api/node_state';
 export const ICON_PATHS: Readonly<Record<StateName, string>> = {
   ready: 'M3.5 8.5l3 3 6-7',
   busy: 'M5 3.2v9.6L13 8z',
-  starting: 'M4.5 3h7M4.5 13h7M5 3c0 5 6 5 6 10M11 3c0 5-6 5-6 10',
   unschedulable: 'M8 2.5l6 11H2zM8 7v3M8 11.4v.6',
   'in-use': 'M8 8a2.6 2.6 0 100-5.2A2.6 2.6 0 008 8zM3 13.6c.6-4.6 9.4-4.6 10 0',
   unavailable: 'M12.8 9.8A5.4 5.4 0 016.2 3.2a5.4 5.4 0 106.6 6.6z',

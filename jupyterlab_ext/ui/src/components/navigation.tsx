@@ -4,18 +4,21 @@ import * as React from 'react';
 
 import type { Action, Backend } from '../api/backend';
 import type { MeshState } from '../api/feed';
+import type { TaskId } from '../api/topics';
 import { ErrorBoundary } from './error_boundary';
 
 export interface Route {
   readonly kind: 'node' | 'task';
   readonly name: string;
+  /** The cluster of a task. Empty for a node. */
+  readonly cluster: string;
 }
 
 export interface Navigation {
   /** The top of the stack, or null if no page is open. */
   readonly route: Route | null;
   readonly openNode: (name: string) => void;
-  readonly openTask: (key: string) => void;
+  readonly openTask: (task: TaskId) => void;
   readonly back: () => void;
   /** Clear the stack. */
   readonly close: () => void;
@@ -26,8 +29,8 @@ export function useNavigation(): Navigation {
   return React.useMemo(
     () => ({
       route: stack[stack.length - 1] ?? null,
-      openNode: name => setStack(previous => [...previous, { kind: 'node', name }]),
-      openTask: name => setStack(previous => [...previous, { kind: 'task', name }]),
+      openNode: name => setStack(previous => [...previous, { kind: 'node', name, cluster: '' }]),
+      openTask: ({ key, cluster }) => setStack(previous => [...previous, { kind: 'task', name: key, cluster }]),
       back: () => setStack(previous => previous.slice(0, -1)),
       close: () => setStack([])
     }),

@@ -3,7 +3,7 @@
 import { URLExt } from '@jupyterlab/coreutils';
 import { ServerConnection } from '@jupyterlab/services';
 
-import type { ActionRequest, Backend, DetailKind, User } from '../api/backend';
+import type { ActionRequest, Backend, DetailKind, Plot, PlotList, User } from '../api/backend';
 import { notice, Notice } from '../api/feed';
 
 const DENIED_STATUSES = [401, 403];
@@ -11,7 +11,7 @@ const DENIED_STATUSES = [401, 403];
 export class LabBackend implements Backend {
   constructor(
     settings: ServerConnection.ISettings,
-    readonly openPlot: (name: string) => void
+    readonly openPlot: (plot: Plot) => void
   ) {
     this._settings = settings;
   }
@@ -46,16 +46,16 @@ export class LabBackend implements Backend {
     await this._fetchJson('actions', request);
   }
 
-  async getDetails(kind: DetailKind, name: string): Promise<unknown> {
-    return this._fetchJson('actions', { details: kind, name });
+  async getDetails(kind: DetailKind, name: string, cluster: string): Promise<unknown> {
+    return this._fetchJson('actions', { details: kind, name, cluster });
   }
 
-  async listPlots(): Promise<readonly string[]> {
-    return (await this._fetchJson('plots/'))['plots'] as readonly string[];
+  async listPlots(cluster: string): Promise<PlotList> {
+    return (await this._fetchJson(`plots/?cluster=${encodeURIComponent(cluster)}`)) as unknown as PlotList;
   }
 
-  getPlotUrl(name: string): string {
-    return URLExt.join(this._settings.baseUrl, 'computemesh', 'plots', `individual-${name}`);
+  getPlotUrl(name: string, ticket: string): string {
+    return URLExt.join(this._settings.baseUrl, 'computemesh', 'plots', ticket, `individual-${name}`);
   }
 
   /** Return the numbers of available nodes and of the user's running tasks. */

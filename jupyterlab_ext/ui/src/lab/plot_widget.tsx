@@ -4,19 +4,19 @@ import { ReactWidget } from '@jupyterlab/ui-components';
 import type { Message } from '@lumino/messaging';
 import * as React from 'react';
 
-import type { Backend } from '../api/backend';
+import type { Backend, Plot } from '../api/backend';
 import { formatPlotTitle, PlotFrame } from '../views/dask_plots';
 import { meshIcon } from './panel';
 
 export class PlotWidget extends ReactWidget {
   constructor(
     backend: Backend,
-    readonly plot: string
+    readonly plot: Plot
   ) {
     super();
     this._backend = backend;
-    this.id = `computemesh-plot-${plot}`;
-    this.title.label = formatPlotTitle(plot);
+    this.id = `computemesh-plot-${plot.name}${plot.cluster}`;
+    this.title.label = formatPlotTitle(plot.name);
     this.title.icon = meshIcon;
     this.title.closable = true;
     this.addClass('jp-Mesh');
@@ -33,7 +33,7 @@ export class PlotWidget extends ReactWidget {
   }
 
   protected render(): React.ReactElement | null {
-    return this.isVisible ? <PlotFrame backend={this._backend} name={this.plot} /> : null;
+    return this.isVisible ? <PlotFrame backend={this._backend} plot={this.plot} /> : null;
   }
 
   private readonly _backend: Backend;

@@ -7,6 +7,10 @@ import { TaskPage } from '../views/tasks/details';
 /** The node or task page for a route. */
 export function DetailsPage(props: PageProps & { route: Route }): React.ReactElement {
   const { route } = props;
-  const Page = route.kind === 'node' ? NodePage : TaskPage;
-  return <Page key={`${route.kind} ${route.name}`} {...props} name={route.name} />;
+  const { kind, name, cluster } = route;
+  return kind === 'node' ? (
+    <NodePage key={name} {...props} name={name} />
+  ) : (
+    <TaskPage key={`${cluster} ${name}`} {...props} name={name} cluster={cluster} />
+  );
 }

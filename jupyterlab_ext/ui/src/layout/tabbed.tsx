@@ -2,10 +2,11 @@
 
 import * as React from 'react';
 
-import type { Action, Backend } from '../api/backend';
+import type { Action, Backend, Plot } from '../api/backend';
 import type { MeshState } from '../api/feed';
 import { ErrorBoundary } from '../components/error_boundary';
 import { getRouteTopics, useNavigation } from '../components/navigation';
+import { ClustersView } from '../views/clusters';
 import { PlotPage, PlotsView } from '../views/dask_plots';
 import { FailuresView } from '../views/failures';
 import { JobsView } from '../views/jobs/list';
@@ -19,6 +20,7 @@ const TABS = {
   nodes: 'Nodes',
   jobs: 'Jobs',
   tasks: 'Tasks',
+  clusters: 'Clusters',
   failures: 'Failures',
   savings: 'Savings',
   plots: 'Plots'
@@ -29,9 +31,10 @@ const TOPICS: Record<Tab, readonly string[]> = {
   nodes: [],
   jobs: ['jobs'],
   tasks: ['running'],
+  clusters: ['clusters'],
   failures: ['failures'],
   savings: ['savings'],
-  plots: []
+  plots: ['clusters']
 };
 
 export interface LayoutProps {
@@ -45,7 +48,7 @@ export interface LayoutProps {
 export function TabbedLayout(props: LayoutProps): React.ReactElement {
   const { mesh, setTopics, backend } = props;
   const [tab, setTab] = React.useState<Tab>('nodes');
-  const [plot, setPlot] = React.useState<string | null>(null);
+  const [plot, setPlot] = React.useState<Plot | null>(null);
   const navigation = useNavigation();
   const { route, openNode, openTask } = navigation;
   const container = useStageFocus(props.focusRequest, () => {
@@ -57,7 +60,7 @@ export function TabbedLayout(props: LayoutProps): React.ReactElement {
     return <DetailsPage {...props} navigation={navigation} route={route} />;
   }
   if (tab === 'plots' && plot !== null) {
-    return <PlotPage backend={backend} name={plot} onClose={() => setPlot(null)} />;
+    return <PlotPage backend={backend} plot={plot} onClose={() => setPlot(null)} />;
   }
   return (
     <>
@@ -67,9 +70,10 @@ export function TabbedLayout(props: LayoutProps): React.ReactElement {
           {tab === 'nodes' ? <NodesView nodes={mesh.nodes} onOpen={openNode} /> : null}
           {tab === 'jobs' ? <JobsView mesh={mesh} backend={backend} onOpenTask={openTask} /> : null}
           {tab === 'tasks' ? <TasksView mesh={mesh} onOpenTask={openTask} /> : null}
+          {tab === 'clusters' ? <ClustersView mesh={mesh} backend={backend} /> : null}
           {tab === 'failures' ? <FailuresView mesh={mesh} onOpenTask={openTask} /> : null}
           {tab === 'savings' ? <SavingsView mesh={mesh} /> : null}
-          {tab === 'plots' ? <PlotsView backend={backend} onOpen={backend.openPlot ?? setPlot} /> : null}
+          {tab === 'plots' ? <PlotsView mesh={mesh} backend={backend} onOpen={backend.openPlot ?? setPlot} /> : null}
         </ErrorBoundary>
       </div>
     </>

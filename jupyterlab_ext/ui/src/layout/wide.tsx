@@ -2,8 +2,10 @@
 
 import * as React from 'react';
 
+import type { Plot } from '../api/backend';
 import { ErrorBoundary } from '../components/error_boundary';
 import { getRouteTopics, useNavigation } from '../components/navigation';
+import { ClustersView } from '../views/clusters';
 import { PlotPage, PlotsView } from '../views/dask_plots';
 import { FailuresView } from '../views/failures';
 import { JobsView } from '../views/jobs/list';
@@ -13,22 +15,27 @@ import { TasksView } from '../views/tasks/list';
 import { DetailsPage } from './details_page';
 import type { LayoutProps } from './tabbed';
 
-const TOPICS = ['jobs', 'running', 'failures', 'savings'];
+const TOPICS = ['clusters', 'jobs', 'running', 'failures', 'savings'];
 
 export function WideLayout(props: LayoutProps): React.ReactElement {
   const { mesh, setTopics, backend } = props;
-  const [plot, setPlot] = React.useState<string | null>(null);
+  const [plot, setPlot] = React.useState<Plot | null>(null);
   const navigation = useNavigation();
   const { route, openNode, openTask } = navigation;
   React.useEffect(() => setTopics([...new Set([...TOPICS, ...getRouteTopics(route)])]), [setTopics, route]);
   if (plot !== null) {
-    return <PlotPage backend={backend} name={plot} onClose={() => setPlot(null)} />;
+    return <PlotPage backend={backend} plot={plot} onClose={() => setPlot(null)} />;
   }
   return (
     <div className="jp-Mesh-wide">
-      <Column title="Nodes">
-        <NodesView nodes={mesh.nodes} onOpen={openNode} />
-      </Column>
+      <div className="jp-Mesh-view">
+        <Column title="Nodes">
+          <NodesView nodes={mesh.nodes} onOpen={openNode} />
+        </Column>
+        <Column title="Clusters" compact>
+          <ClustersView mesh={mesh} backend={backend} />
+        </Column>
+      </div>
       {route === null ? null : <DetailsPage {...props} navigation={navigation} route={route} />}
       <div className="jp-Mesh-view">
         <Column title="Jobs">
@@ -46,16 +53,16 @@ export function WideLayout(props: LayoutProps): React.ReactElement {
           <SavingsView mesh={mesh} />
         </Column>
         <Column title="Dask dashboard">
-          <PlotsView backend={backend} onOpen={backend.openPlot ?? setPlot} />
+          <PlotsView mesh={mesh} backend={backend} onOpen={backend.openPlot ?? setPlot} />
         </Column>
       </div>
     </div>
   );
 }
 
-function Column(props: { title: string; children: React.ReactNode }): React.ReactElement {
+function Column(props: { title: string; compact?: boolean; children: React.ReactNode }): React.ReactElement {
   return (
-    <div className="jp-Mesh-view">
+    <div className={`jp-Mesh-view ${props.compact ? 'jp-Mesh-compactView' : ''}`}>
       <h3 className="jp-Mesh-column">{props.title}</h3>
       <ErrorBoundary>{props.children}</ErrorBoundary>
     </div>

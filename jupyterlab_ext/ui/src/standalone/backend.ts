@@ -1,6 +1,6 @@
 /** The backend of the standalone dashboard. It authenticates with a session cookie. */
 
-import type { ActionRequest, Backend, DetailKind, User } from '../api/backend';
+import type { ActionRequest, Backend, DetailKind, PlotList, User } from '../api/backend';
 import { notice, Notice } from '../api/feed';
 
 /** Exchange the one-time secret in the URL fragment, if any, for a session cookie. */
@@ -37,25 +37,25 @@ export class StandaloneBackend implements Backend {
     return (await fetchJson('session')) as User;
   }
 
-  async listPlots(): Promise<readonly string[]> {
-    return ((await fetchJson('plots/')) as { plots: readonly string[] }).plots;
+  async listPlots(cluster: string): Promise<PlotList> {
+    return (await fetchJson(`plots/?cluster=${encodeURIComponent(cluster)}`)) as PlotList;
   }
 
-  getPlotUrl(name: string): string {
-    return `plots/individual-${name}`;
+  getPlotUrl(name: string, ticket: string): string {
+    return `plots/${ticket}/individual-${name}`;
   }
 
   async runAction(request: ActionRequest): Promise<void> {
-    const { action, node = '', key, ...options } = request;
+    const { action, node = '', key, cluster, ...options } = request;
     // Abandon a drain after ten minutes, as the Jupyter server extension does.
     const body = action === 'drain' ? { timeout: 600 } : options;
-    await (key
-      ? fetchJson(`v1/${action}`, { key, node })
+    await (cluster
+      ? fetchJson(`v1/${action}`, { key, node, cluster })
       : fetchJson(`v1/nodes/${encodeURIComponent(node)}/${action}`, body));
   }
 
-  async getDetails(kind: DetailKind, name: string): Promise<unknown> {
-    return fetchJson(`v1/details/${kind}`, { name });
+  async getDetails(kind: DetailKind, name: string, cluster: string): Promise<unknown> {
+    return fetchJson(`v1/details/${kind}`, { name, cluster });
   }
 }
 

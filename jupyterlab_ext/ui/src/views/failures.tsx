@@ -3,30 +3,30 @@
 import * as React from 'react';
 
 import type { MeshState } from '../api/feed';
-import { Failure, getTopic } from '../api/topics';
+import { Failure, getTopic, TaskId } from '../api/topics';
 import { Placeholder } from '../components/common';
 import { formatDuration, formatTime } from '../utils/format';
 
-export function FailuresView(props: { mesh: MeshState; onOpenTask: (key: string) => void }): React.ReactElement {
+export function FailuresView(props: { mesh: MeshState; onOpenTask: (task: TaskId) => void }): React.ReactElement {
   const { data, error } = getTopic(props.mesh, 'failures');
   if (!data) {
     return <Placeholder error={error} />;
   }
   if (data.failures.length === 0) {
-    return <p className="jp-Mesh-empty">No failed attempts since the scheduler started.</p>;
+    return <p className="jp-Mesh-empty">No failed attempts in the running clusters.</p>;
   }
   return (
     <div className="jp-Mesh-scroll" role="region" aria-label="Failures" tabIndex={0}>
       <ul className="jp-Mesh-list">
         {data.failures.map(failure => (
-          <FailureRow key={`${failure.key} ${failure.time}`} failure={failure} onOpenTask={props.onOpenTask} />
+          <FailureRow key={`${failure.cluster} ${failure.key} ${failure.time}`} failure={failure} onOpenTask={props.onOpenTask} />
         ))}
       </ul>
     </div>
   );
 }
 
-function FailureRow(props: { failure: Failure; onOpenTask: (key: string) => void }): React.ReactElement {
+function FailureRow(props: { failure: Failure; onOpenTask: (task: TaskId) => void }): React.ReactElement {
   const { failure } = props;
   const recovery = failure.recovery_node
     ? `${failure.recovery || 'restarted'} on ${failure.recovery_node} after ${formatDuration(failure.recovery_delay)}`
@@ -38,14 +38,14 @@ function FailureRow(props: { failure: Failure; onOpenTask: (key: string) => void
           type="button"
           className="jp-Mesh-name"
           title={failure.key}
-          onClick={() => props.onOpenTask(failure.key)}
+          onClick={() => props.onOpenTask(failure)}
         >
           {failure.prefix}
         </button>
         <time dateTime={new Date(1000 * failure.time).toISOString()}>{formatTime(failure.time)}</time>
       </div>
       <span className="jp-Mesh-wrapped">{`${failure.node}: ${failure.cause}`}</span>
-      <span className="jp-Mesh-caption">{`${recovery} · ${formatDuration(failure.seconds)} of work lost`}</span>
+      <span className="jp-Mesh-caption">{`${failure.user} · ${recovery} · ${formatDuration(failure.seconds)} of work lost`}</span>
     </li>
   );
 }

@@ -4,7 +4,7 @@ import * as React from 'react';
 
 import type { Backend } from '../../api/backend';
 import type { MeshState } from '../../api/feed';
-import { getTopic, Job, Stage, TaskCounts, TopicData } from '../../api/topics';
+import { getTopic, Job, Stage, TaskCounts, TaskId, TopicData } from '../../api/topics';
 import { useDetails } from '../../api/use_details';
 import { Placeholder, StackedBar } from '../../components/common';
 import {
@@ -21,7 +21,7 @@ import { GraphRow, layoutGraph } from './graph';
 
 interface JobsProps {
   readonly backend: Backend;
-  readonly onOpenTask: (key: string) => void;
+  readonly onOpenTask: (task: TaskId) => void;
 }
 
 export function JobsView(props: JobsProps & { mesh: MeshState }): React.ReactElement {
@@ -31,21 +31,18 @@ export function JobsView(props: JobsProps & { mesh: MeshState }): React.ReactEle
 
 function JobList(props: JobsProps & { data: TopicData['jobs'] }): React.ReactElement {
   const { data } = props;
-  const container = React.useRef<HTMLDivElement>(null);
-  // Every query needs a name, but this one ignores it and returns the titles of the user's own jobs.
-  const titles = useDetails(props.backend, 'titles', 'mine', container).data;
   return (
-    <div className="jp-Mesh-scroll" role="region" aria-label="Jobs" tabIndex={0} ref={container}>
+    <div className="jp-Mesh-scroll" role="region" aria-label="Jobs" tabIndex={0}>
       {data.jobs.length ? null : <p className="jp-Mesh-empty">No active or recent jobs.</p>}
       {data.jobs.map(job => (
-        <JobSection key={job.id} {...props} job={job} title={titles?.[job.id] ?? ''} />
+        <JobSection key={`${job.cluster} ${job.id}`} {...props} job={job} />
       ))}
       {data.omitted ? <p className="jp-Mesh-empty">{`and ${pluralize(data.omitted, 'more job')}`}</p> : null}
     </div>
   );
 }
 
-function JobSection(props: JobsProps & { job: Job; title: string }): React.ReactElement {
+function JobSection(props: JobsProps & { job: Job }): React.ReactElement {
   const { job } = props;
   const [openStage, setOpenStage] = React.useState('');
   // Computed once, so that a job does not collapse when it finishes.
@@ -64,7 +61,7 @@ function JobSection(props: JobsProps & { job: Job; title: string }): React.React
   return (
     <details className="jp-Mesh-job" open={open}>
       <summary>
-        <strong>{props.title || job.stages.map(stage => stage.name).join(', ')}</strong>
+        <strong>{job.title || job.stages.map(stage => stage.name).join(', ')}</strong>
         {job.stages.length > 1 ? <ProgressBar tasks={job.tasks} /> : null}
         <span className="jp-Mesh-caption">{joinCaption(caption)}</span>
       </summary>
@@ -215,9 +212,9 @@ function ProgressBar(props: { tasks: TaskCounts; name?: string }): React.ReactEl
 }
 
 /** `name` is the job ID and the stage ID, separated by a space. */
-function StageTasks(props: JobsProps & { name: string; stage: string }): React.ReactElement {
+function StageTasks(props: JobsProps & { job: Job; name: string; stage: string }): React.ReactElement {
   const container = React.useRef<HTMLDivElement>(null);
-  const { data, error } = useDetails(props.backend, 'stage', props.name, container);
+  const { data, error } = useDetails(props.backend, 'stage', props.name, container, props.job.cluster);
   return (
     <div ref={container} className="jp-Mesh-stageTasks">
       {data ? null : <Placeholder error={error} />}
@@ -229,7 +226,7 @@ function StageTasks(props: JobsProps & { name: string; stage: string }): React.R
               className="jp-Mesh-name"
               title={task.key}
               aria-label={task.key}
-              onClick={() => props.onOpenTask(task.key)}
+              onClick={() => props.onOpenTask({ cluster: props.job.cluster, key: task.key })}
             >
               {shortenKey(task.key, props.stage)}
             </button>

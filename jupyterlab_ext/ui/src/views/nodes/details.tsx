@@ -6,13 +6,13 @@ import type { Action, Backend } from '../../api/backend';
 import type { MachineDetails } from '../../api/details';
 import type { NodeRow } from '../../api/feed';
 import { getNodeState } from '../../api/node_state';
-import { getTopic, NodeStatus } from '../../api/topics';
+import { Allocation, getTopic, NodeStatus, TaskId } from '../../api/topics';
 import { useDetails } from '../../api/use_details';
 import { ActionButton, Placeholder } from '../../components/common';
 import { StateIcon } from '../../components/icons';
 import { PageFrame, PageProps } from '../../components/navigation';
 import { HistoryCharts } from '../../components/sparklines';
-import { formatDuration, formatTime } from '../../utils/format';
+import { formatBytes, formatDuration, formatTime, pluralize } from '../../utils/format';
 import { ProcessTable, processToRow, taskToRow } from '../tasks/list';
 import { Inventory } from './inventory';
 
@@ -48,6 +48,7 @@ function NodeContent(props: PageProps & { node: NodeStatus; row: NodeRow | undef
       ) : null}
       {error ? <p className="jp-Mesh-message">{error}</p> : null}
       <NodeActions node={node} row={row} machine={machine} allowedActions={allowedActions} backend={backend} />
+      {node.allocations.length ? <Allocations allocations={node.allocations} /> : null}
       {rows.length ? (
         <>
           <h3 className="jp-Mesh-heading">Tasks and processes</h3>
@@ -61,6 +62,34 @@ function NodeContent(props: PageProps & { node: NodeStatus; row: NodeRow | undef
       ) : null}
       <RecentActivity node={node} openTask={navigation.openTask} />
     </div>
+  );
+}
+
+/** The users that hold slots on the node. */
+function Allocations(props: { allocations: readonly Allocation[] }): React.ReactElement {
+  return (
+    <>
+      <h3 className="jp-Mesh-heading">Users</h3>
+      <ul className="jp-Mesh-list" aria-label="Users">
+        {props.allocations.map(({ cluster, user, state, slots, running, cpu, memory }) => (
+          <li key={cluster}>
+            <div className="jp-Mesh-line">
+              <strong title={cluster}>{user}</strong>
+              <span>{pluralize(slots, 'slot')}</span>
+            </div>
+            <span className="jp-Mesh-caption">
+              {[
+                state === 'running' ? pluralize(running, 'running task') : state,
+                cpu === null ? '' : `${Math.round(cpu)} % CPU`,
+                memory === null ? '' : formatBytes(memory)
+              ]
+                .filter(Boolean)
+                .join(' · ')}
+            </span>
+          </li>
+        ))}
+      </ul>
+    </>
   );
 }
 
@@ -127,15 +156,15 @@ function LabelEditor(props: { node: string; labels: MachineDetails['labels']; ba
   );
 }
 
-function RecentActivity(props: { node: NodeStatus; openTask: (key: string) => void }): React.ReactElement {
+function RecentActivity(props: { node: NodeStatus; openTask: (task: TaskId) => void }): React.ReactElement {
   const { node, openTask } = props;
   return (
     <>
       {node.failures.length ? <h3 className="jp-Mesh-heading">Failed attempts</h3> : null}
       <ul className="jp-Mesh-list">
         {node.failures.map(failure => (
-          <li key={`${failure.key} ${failure.time}`}>
-            <button type="button" className="jp-Mesh-name" title={failure.key} onClick={() => openTask(failure.key)}>
+          <li key={`${failure.cluster} ${failure.key} ${failure.time}`}>
+            <button type="button" className="jp-Mesh-name" title={failure.key} onClick={() => openTask(failure)}>
               {failure.prefix}
             </button>
             <span className="jp-Mesh-caption">{`${formatTime(failure.time)}, ${formatDuration(failure.seconds)} of work lost: ${failure.cause}`}</span>

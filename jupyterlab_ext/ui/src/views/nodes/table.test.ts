@@ -69,7 +69,6 @@ const STATES: [Partial<NodeRow>, string, string][] = [
   [{}, 'ready', 'ready'],
   [{ tasks: 2 }, 'busy', 'busy'],
   [{ tasks: null }, 'ready', 'ready'],
-  [{ worker: false }, 'starting', 'starting'],
   [{ health: 'dead', cordoned: true, reasons: ['has left'] }, 'offline', 'offline'],
   [{ health: 'suspected', tasks: 2, reasons: ['is suspected'] }, 'suspected', 'unresponsive'],
   [{ cordoned: true, tasks: 1, reasons: ['is cordoned'] }, 'cordoned', 'cordoned'],

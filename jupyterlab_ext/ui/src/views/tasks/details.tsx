@@ -14,10 +14,10 @@ import { formatDutyCycle } from './list';
 
 const MAX_ELIGIBLE_NODES = 8;
 
-export function TaskPage(props: PageProps & { name: string }): React.ReactElement {
-  const { mesh, name, allowedActions, backend, navigation } = props;
+export function TaskPage(props: PageProps & { name: string; cluster: string }): React.ReactElement {
+  const { mesh, name, cluster, allowedActions, backend, navigation } = props;
   const container = React.useRef<HTMLDivElement>(null);
-  const { data, error } = useDetails(backend, 'task', name, container);
+  const { data, error } = useDetails(backend, 'task', name, container, cluster);
   const task = data?.running;
   return (
     <PageFrame name={data?.name ?? name} onClose={navigation.back}>
@@ -25,9 +25,7 @@ export function TaskPage(props: PageProps & { name: string }): React.ReactElemen
         {data ? <p className="jp-Mesh-message">{data.message}</p> : <Placeholder error={error} />}
         {data && error ? <p className="jp-Mesh-message">{error}</p> : null}
         {task ? <RunningStatus task={task} openNode={navigation.openNode} /> : null}
-        {task && data.is_owner ? (
-          <TaskActions task={task} mesh={mesh} allowedActions={allowedActions} backend={backend} />
-        ) : null}
+        {task ? <TaskActions task={task} mesh={mesh} allowedActions={allowedActions} backend={backend} /> : null}
         {data ? <TaskReport data={data} openNode={navigation.openNode} /> : null}
       </div>
     </PageFrame>
@@ -93,7 +91,7 @@ function TaskActions(props: {
             text={text}
             label={`${text} ${task.name} on ${task.node}`}
             confirmation={confirmation}
-            request={{ action, key: task.key }}
+            request={{ action, cluster: task.cluster, key: task.key }}
             backend={backend}
           />
         ))}
@@ -103,13 +101,13 @@ function TaskActions(props: {
             text="Migrate"
             label={`Migrate ${task.name} from ${task.node}`}
             confirmation="Migrate this task?"
-            request={{ action: 'migrate', key: task.key, node: target }}
+            request={{ action: 'migrate', cluster: task.cluster, key: task.key, node: target }}
             backend={backend}
           />
           <select aria-label="Target node" value={target} onChange={event => setTarget(event.target.value)}>
             <option value="">to the best node</option>
             {[...mesh.nodes.values()]
-              .filter(row => row.worker && row.name !== task.node)
+              .filter(row => row.reasons.length === 0 && row.name !== task.node)
               .map(row => (
                 <option key={row.name}>{row.name}</option>
               ))}
@@ -147,9 +145,6 @@ function TaskReport(props: { data: TaskDetails; openNode: (name: string) => void
           <PropertyList items={data.excluded.map(entry => [entry.node, entry.reasons.join('; ')])} />
         </details>
       ) : null}
-      {data.is_owner ? null : (
-        <p className="jp-Mesh-empty">Only the task’s owner and administrators can see its output and errors.</p>
-      )}
     </>
   );
 }

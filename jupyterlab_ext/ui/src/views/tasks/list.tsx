@@ -3,7 +3,7 @@
 import * as React from 'react';
 
 import type { MeshState } from '../../api/feed';
-import { getTopic, NodeProcess, RunningTask } from '../../api/topics';
+import { getTopic, NodeProcess, RunningTask, TaskId } from '../../api/topics';
 import { Placeholder, SortableHeader } from '../../components/common';
 import { formatBytes, formatDuration, pluralize } from '../../utils/format';
 import { toggleSort } from '../../utils/sorting';
@@ -16,7 +16,7 @@ const COLUMNS: readonly [ProcessColumn, string][] = [
   ['seconds', 'Time']
 ];
 
-export function TasksView(props: { mesh: MeshState; onOpenTask: (key: string) => void }): React.ReactElement {
+export function TasksView(props: { mesh: MeshState; onOpenTask: (task: TaskId) => void }): React.ReactElement {
   const { data, error } = getTopic(props.mesh, 'running');
   if (!data) {
     return <Placeholder error={error} />;
@@ -45,13 +45,13 @@ export function taskToRow(task: RunningTask, withNode: boolean): ProcessRow {
     task.isolated ? '' : 'worker thread'
   ];
   return {
-    id: `${task.key} ${task.node}`,
+    id: `${task.cluster} ${task.key} ${task.node}`,
     name: task.name,
     caption: caption.filter(Boolean).join(' · '),
     cpu: task.cpu,
     memory: task.memory,
     seconds: task.seconds,
-    task: task.key
+    task
   };
 }
 
@@ -83,7 +83,7 @@ export function processToRow(process: NodeProcess): ProcessRow {
 export function ProcessTable(props: {
   rows: readonly ProcessRow[];
   label: string;
-  onOpenTask: (key: string) => void;
+  onOpenTask: (task: TaskId) => void;
 }): React.ReactElement {
   const { rows, label, onOpenTask } = props;
   const [sort, setSort] = React.useState(BY_RUNTIME);
@@ -120,12 +120,12 @@ export function ProcessTable(props: {
   );
 }
 
-function Row(props: { row: ProcessRow; onOpenTask: (key: string) => void }): React.ReactElement {
+function Row(props: { row: ProcessRow; onOpenTask: (task: TaskId) => void }): React.ReactElement {
   const { row, onOpenTask } = props;
   const { task } = row;
   return (
     <tr>
-      <th scope="row" title={task ?? row.name}>
+      <th scope="row" title={task?.key ?? row.name}>
         {task === undefined ? (
           <span className="jp-Mesh-subtitle">{row.name}</span>
         ) : (

@@ -1,5 +1,6 @@
 /** Rows of the process table and their order. */
 
+import type { TaskId } from '../../api/topics';
 import { Sort, sortRows } from '../../utils/sorting';
 
 export type ProcessColumn = 'name' | 'cpu' | 'memory' | 'seconds';
@@ -13,8 +14,8 @@ export interface ProcessRow {
   readonly cpu: number | null;
   readonly memory: number | null;
   readonly seconds: number;
-  /** The task key, if the row is a task. */
-  readonly task?: string;
+  /** Set if the row is a task. */
+  readonly task?: TaskId;
 }
 
 export const BY_RUNTIME: Sort<ProcessColumn> = { column: 'seconds', descending: true };

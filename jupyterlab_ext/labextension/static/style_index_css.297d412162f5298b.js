@@ -1,4 +1,54 @@
-"use strict";(self.rspackChunkcomputemesh_lab=self.rspackChunkcomputemesh_lab||[]).push([["style_index_css"],{"./node_modules/css-loader/dist/cjs.js!./style/details.css"(e,o,s){var t=s("./node_modules/css-loader/dist/runtime/noSourceMaps.js"),r=s.n(t),i=s("./node_modules/css-loader/dist/runtime/api.js"),a=(s.n(i))()(r());a.push([e.id,`/* The process table, and the task and node detail pages. */
+"use strict";(self.rspackChunkcomputemesh_lab=self.rspackChunkcomputemesh_lab||[]).push([["style_index_css"],{"./node_modules/css-loader/dist/cjs.js!./style/clusters.css"(e,s,o){var t=o("./node_modules/css-loader/dist/runtime/noSourceMaps.js"),r=o.n(t),i=o("./node_modules/css-loader/dist/runtime/api.js"),a=(o.n(i))()(r());a.push([e.id,`/* The clusters table. Each cluster is a row group: its counts, and then its state. */
+
+.jp-Mesh-view.jp-Mesh-compactView {
+  flex-grow: 0.5;
+}
+
+.jp-Mesh-clusterTable {
+  border-collapse: collapse;
+  font-variant-numeric: tabular-nums;
+  table-layout: fixed;
+  width: 100%;
+}
+
+.jp-Mesh-clusterTable :is(th, td) {
+  overflow-wrap: anywhere;
+  padding: 5px 12px 0 0;
+  text-align: right;
+}
+
+.jp-Mesh-clusterTable thead th {
+  color: var(--mesh-muted);
+  font-size: var(--jp-ui-font-size0);
+  font-weight: 400;
+  padding-bottom: 5px;
+  white-space: nowrap;
+  width: 46px;
+}
+
+.jp-Mesh-clusterTable tr > :first-child {
+  padding-left: 12px;
+  text-align: left;
+  width: auto;
+}
+
+.jp-Mesh-clusterTable tbody {
+  border-top: 1px solid var(--jp-border-color3);
+}
+
+.jp-Mesh-clusterTable [colspan] {
+  padding-block: 2px 6px;
+}
+
+.jp-Mesh-clusterTable .jp-Mesh-actions {
+  align-items: center;
+  justify-content: space-between;
+}
+
+.jp-Mesh-clusterTable summary {
+  cursor: pointer;
+}
+`,""]),o.d(s,{},{A:a})},"./node_modules/css-loader/dist/cjs.js!./style/details.css"(e,s,o){var t=o("./node_modules/css-loader/dist/runtime/noSourceMaps.js"),r=o.n(t),i=o("./node_modules/css-loader/dist/runtime/api.js"),a=(o.n(i))()(r());a.push([e.id,`/* The process table, and the task and node detail pages. */
 
 .jp-Mesh-processTable {
   --metrics-width: 184px; /* the last three columns */
@@ -152,7 +202,7 @@
     padding-inline: 2px;
   }
 }
-`,""]),s.d(o,{},{A:a})},"./node_modules/css-loader/dist/cjs.js!./style/index.css"(e,o,s){var t=s("./node_modules/css-loader/dist/runtime/noSourceMaps.js"),r=s.n(t),i=s("./node_modules/css-loader/dist/runtime/api.js"),a=s.n(i),n=s("./node_modules/css-loader/dist/cjs.js!./style/table.css"),p=s("./node_modules/css-loader/dist/cjs.js!./style/views.css"),l=s("./node_modules/css-loader/dist/cjs.js!./style/map.css"),d=s("./node_modules/css-loader/dist/cjs.js!./style/details.css"),h=s("./node_modules/css-loader/dist/cjs.js!./style/jobs.css"),c=s("./node_modules/css-loader/dist/cjs.js!./style/lab.css"),u=a()(r());u.i(n.A),u.i(p.A),u.i(l.A),u.i(d.A),u.i(h.A),u.i(c.A),u.push([e.id,`/* The dashboard. All colors come from the theme, to support light, dark and high-contrast themes. */
+`,""]),o.d(s,{},{A:a})},"./node_modules/css-loader/dist/cjs.js!./style/index.css"(e,s,o){var t=o("./node_modules/css-loader/dist/runtime/noSourceMaps.js"),r=o.n(t),i=o("./node_modules/css-loader/dist/runtime/api.js"),a=o.n(i),n=o("./node_modules/css-loader/dist/cjs.js!./style/table.css"),p=o("./node_modules/css-loader/dist/cjs.js!./style/views.css"),l=o("./node_modules/css-loader/dist/cjs.js!./style/map.css"),d=o("./node_modules/css-loader/dist/cjs.js!./style/details.css"),h=o("./node_modules/css-loader/dist/cjs.js!./style/jobs.css"),c=o("./node_modules/css-loader/dist/cjs.js!./style/clusters.css"),u=o("./node_modules/css-loader/dist/cjs.js!./style/lab.css"),j=a()(r());j.i(n.A),j.i(p.A),j.i(l.A),j.i(d.A),j.i(h.A),j.i(c.A),j.i(u.A),j.push([e.id,`/* The dashboard. All colors come from the theme, to support light, dark and high-contrast themes. */
 
 .jp-Mesh {
   --mesh-ready: var(--jp-success-color1);
@@ -446,7 +496,7 @@
     transition: none !important;
   }
 }
-`,""]),s.d(o,{},{A:u})},"./node_modules/css-loader/dist/cjs.js!./style/jobs.css"(e,o,s){var t=s("./node_modules/css-loader/dist/runtime/noSourceMaps.js"),r=s.n(t),i=s("./node_modules/css-loader/dist/runtime/api.js"),a=(s.n(i))()(r());a.push([e.id,`/* Jobs and their stage graphs. */
+`,""]),o.d(s,{},{A:j})},"./node_modules/css-loader/dist/cjs.js!./style/jobs.css"(e,s,o){var t=o("./node_modules/css-loader/dist/runtime/noSourceMaps.js"),r=o.n(t),i=o("./node_modules/css-loader/dist/runtime/api.js"),a=(o.n(i))()(r());a.push([e.id,`/* Jobs and their stage graphs. */
 
 .jp-Mesh-job {
   border-bottom: 1px solid var(--mesh-line);
@@ -528,7 +578,7 @@
   font-size: var(--jp-ui-font-size0);
   padding: 1px 0;
 }
-`,""]),s.d(o,{},{A:a})},"./node_modules/css-loader/dist/cjs.js!./style/lab.css"(e,o,s){var t=s("./node_modules/css-loader/dist/runtime/noSourceMaps.js"),r=s.n(t),i=s("./node_modules/css-loader/dist/runtime/api.js"),a=(s.n(i))()(r());a.push([e.id,`/* Elements outside the panel: Dask plots, the status bar item and links in notebook output. */
+`,""]),o.d(s,{},{A:a})},"./node_modules/css-loader/dist/cjs.js!./style/lab.css"(e,s,o){var t=o("./node_modules/css-loader/dist/runtime/noSourceMaps.js"),r=o.n(t),i=o("./node_modules/css-loader/dist/runtime/api.js"),a=(o.n(i))()(r());a.push([e.id,`/* Elements outside the panel: Dask plots, the status bar item and links in notebook output. */
 
 .jp-Mesh-frame {
   /* Dask plots assume a white background in every theme. */
@@ -571,7 +621,7 @@ body.lm-mod-override-cursor .jp-Mesh-frame {
   font-size: var(--jp-ui-font-size0);
   text-decoration: underline;
 }
-`,""]),s.d(o,{},{A:a})},"./node_modules/css-loader/dist/cjs.js!./style/map.css"(e,o,s){var t=s("./node_modules/css-loader/dist/runtime/noSourceMaps.js"),r=s.n(t),i=s("./node_modules/css-loader/dist/runtime/api.js"),a=(s.n(i))()(r());a.push([e.id,`/* The node map. */
+`,""]),o.d(s,{},{A:a})},"./node_modules/css-loader/dist/cjs.js!./style/map.css"(e,s,o){var t=o("./node_modules/css-loader/dist/runtime/noSourceMaps.js"),r=o.n(t),i=o("./node_modules/css-loader/dist/runtime/api.js"),a=(o.n(i))()(r());a.push([e.id,`/* The node map. */
 
 .jp-Mesh-map {
   padding: 0 12px 12px;
@@ -671,7 +721,7 @@ body.lm-mod-override-cursor .jp-Mesh-frame {
   padding: 0;
   position: absolute;
 }
-`,""]),s.d(o,{},{A:a})},"./node_modules/css-loader/dist/cjs.js!./style/table.css"(e,o,s){var t=s("./node_modules/css-loader/dist/runtime/noSourceMaps.js"),r=s.n(t),i=s("./node_modules/css-loader/dist/runtime/api.js"),a=(s.n(i))()(r());a.push([e.id,`/* The node filter and table. */
+`,""]),o.d(s,{},{A:a})},"./node_modules/css-loader/dist/cjs.js!./style/table.css"(e,s,o){var t=o("./node_modules/css-loader/dist/runtime/noSourceMaps.js"),r=o.n(t),i=o("./node_modules/css-loader/dist/runtime/api.js"),a=(o.n(i))()(r());a.push([e.id,`/* The node filter and table. */
 
 /* Filter */
 
@@ -883,7 +933,7 @@ body.lm-mod-override-cursor .jp-Mesh-frame {
 .jp-Mesh-unknown {
   color: var(--mesh-muted);
 }
-`,""]),s.d(o,{},{A:a})},"./node_modules/css-loader/dist/cjs.js!./style/views.css"(e,o,s){var t=s("./node_modules/css-loader/dist/runtime/noSourceMaps.js"),r=s.n(t),i=s("./node_modules/css-loader/dist/runtime/api.js"),a=(s.n(i))()(r());a.push([e.id,`/* Layouts and shared components. */
+`,""]),o.d(s,{},{A:a})},"./node_modules/css-loader/dist/cjs.js!./style/views.css"(e,s,o){var t=o("./node_modules/css-loader/dist/runtime/noSourceMaps.js"),r=o.n(t),i=o("./node_modules/css-loader/dist/runtime/api.js"),a=(o.n(i))()(r());a.push([e.id,`/* Layouts and shared components. */
 
 .jp-Mesh-view {
   display: flex;
@@ -897,6 +947,7 @@ body.lm-mod-override-cursor .jp-Mesh-frame {
 .jp-Mesh-tabs {
   border-bottom: 1px solid var(--mesh-line);
   display: flex;
+  flex-wrap: wrap;
   padding: 0 4px;
 }
 
@@ -1195,4 +1246,4 @@ body.lm-mod-override-cursor .jp-Mesh-frame {
     flex: 1 1 0;
   }
 }
-`,""]),s.d(o,{},{A:a})},"./node_modules/css-loader/dist/runtime/api.js"(e){e.exports=function(e){var o=[];return o.toString=function(){return this.map(function(o){var s="",t=void 0!==o[5];return o[4]&&(s+="@supports (".concat(o[4],") {")),o[2]&&(s+="@media ".concat(o[2]," {")),t&&(s+="@layer".concat(o[5].length>0?" ".concat(o[5]):""," {")),s+=e(o),t&&(s+="}"),o[2]&&(s+="}"),o[4]&&(s+="}"),s}).join("")},o.i=function(e,s,t,r,i){"string"==typeof e&&(e=[[null,e,void 0]]);var a={};if(t)for(var n=0;n<this.length;n++){var p=this[n][0];null!=p&&(a[p]=!0)}for(var l=0;l<e.length;l++){var d=[].concat(e[l]);t&&a[d[0]]||(void 0!==i&&(void 0===d[5]||(d[1]="@layer".concat(d[5].length>0?" ".concat(d[5]):""," {").concat(d[1],"}")),d[5]=i),s&&(d[2]&&(d[1]="@media ".concat(d[2]," {").concat(d[1],"}")),d[2]=s),r&&(d[4]?(d[1]="@supports (".concat(d[4],") {").concat(d[1],"}"),d[4]=r):d[4]="".concat(r)),o.push(d))}},o}},"./node_modules/css-loader/dist/runtime/noSourceMaps.js"(e){e.exports=function(e){return e[1]}},"./style/index.css"(e,o,s){s.r(o);var t=s("./node_modules/style-loader/dist/runtime/injectStylesIntoStyleTag.js"),r=s.n(t),i=s("./node_modules/style-loader/dist/runtime/styleDomAPI.js"),a=s.n(i),n=s("./node_modules/style-loader/dist/runtime/insertBySelector.js"),p=s.n(n),l=s("./node_modules/style-loader/dist/runtime/setAttributesWithoutAttributes.js"),d=s.n(l),h=s("./node_modules/style-loader/dist/runtime/insertStyleElement.js"),c=s.n(h),u=s("./node_modules/style-loader/dist/runtime/styleTagTransform.js"),j=s.n(u),m=s("./node_modules/css-loader/dist/cjs.js!./style/index.css"),f={};f.styleTagTransform=j(),f.setAttributes=d(),f.insert=p().bind(null,"head"),f.domAPI=a(),f.insertStyleElement=c(),r()(m.A,f);let x=m.A&&m.A.locals?m.A.locals:void 0;s.d(o,{},{default:x})},"./node_modules/style-loader/dist/runtime/injectStylesIntoStyleTag.js"(e){var o=[];function s(e){for(var s=-1,t=0;t<o.length;t++)if(o[t].identifier===e){s=t;break}return s}function t(e,t){for(var r={},i=[],a=0;a<e.length;a++){var n=e[a],p=t.base?n[0]+t.base:n[0],l=r[p]||0,d="".concat(p," ").concat(l);r[p]=l+1;var h=s(d),c={css:n[1],media:n[2],sourceMap:n[3],supports:n[4],layer:n[5]};if(-1!==h)o[h].references++,o[h].updater(c);else{var u=function(e,o){var s=o.domAPI(o);return s.update(e),function(o){o?(o.css!==e.css||o.media!==e.media||o.sourceMap!==e.sourceMap||o.supports!==e.supports||o.layer!==e.layer)&&s.update(e=o):s.remove()}}(c,t);t.byIndex=a,o.splice(a,0,{identifier:d,updater:u,references:1})}i.push(d)}return i}e.exports=function(e,r){var i=t(e=e||[],r=r||{});return function(e){e=e||[];for(var a=0;a<i.length;a++){var n=s(i[a]);o[n].references--}for(var p=t(e,r),l=0;l<i.length;l++){var d=s(i[l]);0===o[d].references&&(o[d].updater(),o.splice(d,1))}i=p}}},"./node_modules/style-loader/dist/runtime/insertBySelector.js"(e){var o={};e.exports=function(e,s){var t=function(e){if(void 0===o[e]){var s=document.querySelector(e);if(window.HTMLIFrameElement&&s instanceof window.HTMLIFrameElement)try{s=s.contentDocument.head}catch(e){s=null}o[e]=s}return o[e]}(e);if(!t)throw Error("Couldn't find a style target. This probably means that the value for the 'insert' parameter is invalid.");t.appendChild(s)}},"./node_modules/style-loader/dist/runtime/insertStyleElement.js"(e){e.exports=function(e){var o=document.createElement("style");return e.setAttributes(o,e.attributes),e.insert(o,e.options),o}},"./node_modules/style-loader/dist/runtime/setAttributesWithoutAttributes.js"(e,o,s){e.exports=function(e){var o=s.nc;o&&e.setAttribute("nonce",o)}},"./node_modules/style-loader/dist/runtime/styleDomAPI.js"(e){e.exports=function(e){if("u"<typeof document)return{update:function(){},remove:function(){}};var o=e.insertStyleElement(e);return{update:function(s){var t,r,i;t="",s.supports&&(t+="@supports (".concat(s.supports,") {")),s.media&&(t+="@media ".concat(s.media," {")),(r=void 0!==s.layer)&&(t+="@layer".concat(s.layer.length>0?" ".concat(s.layer):""," {")),t+=s.css,r&&(t+="}"),s.media&&(t+="}"),s.supports&&(t+="}"),(i=s.sourceMap)&&"u">typeof btoa&&(t+="\n/*# sourceMappingURL=data:application/json;base64,".concat(btoa(unescape(encodeURIComponent(JSON.stringify(i))))," */")),e.styleTagTransform(t,o,e.options)},remove:function(){var e;null===(e=o).parentNode||e.parentNode.removeChild(e)}}}},"./node_modules/style-loader/dist/runtime/styleTagTransform.js"(e){e.exports=function(e,o){if(o.styleSheet)o.styleSheet.cssText=e;else{for(;o.firstChild;)o.removeChild(o.firstChild);o.appendChild(document.createTextNode(e))}}}}]);
+`,""]),o.d(s,{},{A:a})},"./node_modules/css-loader/dist/runtime/api.js"(e){e.exports=function(e){var s=[];return s.toString=function(){return this.map(function(s){var o="",t=void 0!==s[5];return s[4]&&(o+="@supports (".concat(s[4],") {")),s[2]&&(o+="@media ".concat(s[2]," {")),t&&(o+="@layer".concat(s[5].length>0?" ".concat(s[5]):""," {")),o+=e(s),t&&(o+="}"),s[2]&&(o+="}"),s[4]&&(o+="}"),o}).join("")},s.i=function(e,o,t,r,i){"string"==typeof e&&(e=[[null,e,void 0]]);var a={};if(t)for(var n=0;n<this.length;n++){var p=this[n][0];null!=p&&(a[p]=!0)}for(var l=0;l<e.length;l++){var d=[].concat(e[l]);t&&a[d[0]]||(void 0!==i&&(void 0===d[5]||(d[1]="@layer".concat(d[5].length>0?" ".concat(d[5]):""," {").concat(d[1],"}")),d[5]=i),o&&(d[2]&&(d[1]="@media ".concat(d[2]," {").concat(d[1],"}")),d[2]=o),r&&(d[4]?(d[1]="@supports (".concat(d[4],") {").concat(d[1],"}"),d[4]=r):d[4]="".concat(r)),s.push(d))}},s}},"./node_modules/css-loader/dist/runtime/noSourceMaps.js"(e){e.exports=function(e){return e[1]}},"./style/index.css"(e,s,o){o.r(s);var t=o("./node_modules/style-loader/dist/runtime/injectStylesIntoStyleTag.js"),r=o.n(t),i=o("./node_modules/style-loader/dist/runtime/styleDomAPI.js"),a=o.n(i),n=o("./node_modules/style-loader/dist/runtime/insertBySelector.js"),p=o.n(n),l=o("./node_modules/style-loader/dist/runtime/setAttributesWithoutAttributes.js"),d=o.n(l),h=o("./node_modules/style-loader/dist/runtime/insertStyleElement.js"),c=o.n(h),u=o("./node_modules/style-loader/dist/runtime/styleTagTransform.js"),j=o.n(u),m=o("./node_modules/css-loader/dist/cjs.js!./style/index.css"),f={};f.styleTagTransform=j(),f.setAttributes=d(),f.insert=p().bind(null,"head"),f.domAPI=a(),f.insertStyleElement=c(),r()(m.A,f);let x=m.A&&m.A.locals?m.A.locals:void 0;o.d(s,{},{default:x})},"./node_modules/style-loader/dist/runtime/injectStylesIntoStyleTag.js"(e){var s=[];function o(e){for(var o=-1,t=0;t<s.length;t++)if(s[t].identifier===e){o=t;break}return o}function t(e,t){for(var r={},i=[],a=0;a<e.length;a++){var n=e[a],p=t.base?n[0]+t.base:n[0],l=r[p]||0,d="".concat(p," ").concat(l);r[p]=l+1;var h=o(d),c={css:n[1],media:n[2],sourceMap:n[3],supports:n[4],layer:n[5]};if(-1!==h)s[h].references++,s[h].updater(c);else{var u=function(e,s){var o=s.domAPI(s);return o.update(e),function(s){s?(s.css!==e.css||s.media!==e.media||s.sourceMap!==e.sourceMap||s.supports!==e.supports||s.layer!==e.layer)&&o.update(e=s):o.remove()}}(c,t);t.byIndex=a,s.splice(a,0,{identifier:d,updater:u,references:1})}i.push(d)}return i}e.exports=function(e,r){var i=t(e=e||[],r=r||{});return function(e){e=e||[];for(var a=0;a<i.length;a++){var n=o(i[a]);s[n].references--}for(var p=t(e,r),l=0;l<i.length;l++){var d=o(i[l]);0===s[d].references&&(s[d].updater(),s.splice(d,1))}i=p}}},"./node_modules/style-loader/dist/runtime/insertBySelector.js"(e){var s={};e.exports=function(e,o){var t=function(e){if(void 0===s[e]){var o=document.querySelector(e);if(window.HTMLIFrameElement&&o instanceof window.HTMLIFrameElement)try{o=o.contentDocument.head}catch(e){o=null}s[e]=o}return s[e]}(e);if(!t)throw Error("Couldn't find a style target. This probably means that the value for the 'insert' parameter is invalid.");t.appendChild(o)}},"./node_modules/style-loader/dist/runtime/insertStyleElement.js"(e){e.exports=function(e){var s=document.createElement("style");return e.setAttributes(s,e.attributes),e.insert(s,e.options),s}},"./node_modules/style-loader/dist/runtime/setAttributesWithoutAttributes.js"(e,s,o){e.exports=function(e){var s=o.nc;s&&e.setAttribute("nonce",s)}},"./node_modules/style-loader/dist/runtime/styleDomAPI.js"(e){e.exports=function(e){if("u"<typeof document)return{update:function(){},remove:function(){}};var s=e.insertStyleElement(e);return{update:function(o){var t,r,i;t="",o.supports&&(t+="@supports (".concat(o.supports,") {")),o.media&&(t+="@media ".concat(o.media," {")),(r=void 0!==o.layer)&&(t+="@layer".concat(o.layer.length>0?" ".concat(o.layer):""," {")),t+=o.css,r&&(t+="}"),o.media&&(t+="}"),o.supports&&(t+="}"),(i=o.sourceMap)&&"u">typeof btoa&&(t+="\n/*# sourceMappingURL=data:application/json;base64,".concat(btoa(unescape(encodeURIComponent(JSON.stringify(i))))," */")),e.styleTagTransform(t,s,e.options)},remove:function(){var e;null===(e=s).parentNode||e.parentNode.removeChild(e)}}}},"./node_modules/style-loader/dist/runtime/styleTagTransform.js"(e){e.exports=function(e,s){if(s.styleSheet)s.styleSheet.cssText=e;else{for(;s.firstChild;)s.removeChild(s.firstChild);s.appendChild(document.createTextNode(e))}}}}]);
