@@ -199,7 +199,7 @@ class MeshHarness(ProcessGroup):
         """Return the recorded events of one kind, or all events, oldest first."""
         return [event for event in self.api.get("/v1/events?count=10000") if kind in ("", event["kind"])]
 
-    def dask_client(self, identity: Identity | None = None, wait: bool = True) -> Client:
+    def dask_client(self, identity: Identity | None = None, wait: bool = True, set_as_default: bool = True) -> Client:
         """Return a new Dask client of a user's cluster, by default the administrator's.
 
         With `wait`, wait for a worker on each schedulable node that accepts all tasks of this user.
@@ -211,7 +211,7 @@ class MeshHarness(ProcessGroup):
         user = identity or self.api.identity
         cluster = self.call_on(DRIVER, lambda: computemesh.MeshCluster(identity=user, timeout=DEFAULT_TIMEOUT))
         self._cleanup.callback(cluster.close)
-        client = self.call_on(DRIVER, lambda: Client(cluster, timeout=30))
+        client = self.call_on(DRIVER, lambda: Client(cluster, timeout=30, set_as_default=set_as_default))
         self.tree(DRIVER)  # The scheduler outlives a killed driver, so record it for `close`.
         if wait:
             names = [node["info"]["name"] for node in self.api.nodes() if _accepts_all_tasks(node, user.name)]

@@ -31,7 +31,7 @@ def connect(driver, incarnation=1, **fields):
     info = NodeInfo(
         "desk", computemesh=versions.computemesh, distributed=versions.distributed, python=versions.python, **fields
     )
-    assert driver.agents.connect(
+    driver.agents.connect(
         "desk", Hello(version=versions.protocol, incarnation=incarnation, info=info), Mock(address="10.0.0.1")
     )
 

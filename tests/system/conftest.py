@@ -43,18 +43,16 @@ def wait_for_new_worker(cluster: MeshHarness, name: str, previous: str) -> None:
 
 def restore_nodes(cluster: MeshHarness, *names: str) -> None:
     """Make nodes accept tasks again after an earlier test has stopped, paused or cordoned them."""
-    previous = {}
     for name in names:
-        node = cluster.node(name)
-        if node["cordoned"]:
+        if cluster.node(name)["cordoned"]:
             cluster.api.post(f"/v1/nodes/{name}/uncordon")
         if name in cluster.processes:
             send_command(cluster.get_home(name) / "node", "resume")
         else:
-            previous[name] = node["worker"]
+            # The driver lists a killed agent as alive until it sees the closed connection.
+            wait_for(lambda name=name: cluster.node(name)["health"] != "alive", f"{name} to be offline")
             cluster.start_node(name)
-    for name in names:
-        wait_for_new_worker(cluster, name, previous.get(name, ""))
+    cluster.wait_for_nodes(*names)
 
 
 @pytest.fixture

@@ -4,7 +4,6 @@ import asyncio
 import contextlib
 import datetime
 import http.client
-import shutil
 import signal
 import socket
 from unittest import mock
@@ -12,18 +11,17 @@ from unittest import mock
 import pytest
 from cryptography import x509
 from distributed import Client
-from distributed.comm import CommClosedError, connect, listen
+from distributed.comm import CommClosedError, connect
 from distributed.core import send_recv
 from distributed.protocol.serialize import ToPickle
 
 from computemesh.driver.auth.ca import open_authority
 from computemesh.exceptions import AuthenticationError
 from computemesh.net.address import parse_address
-from computemesh.net.api_client import DriverClient, enroll, renew
+from computemesh.net.api_client import DriverClient, enroll
 from computemesh.security.certificates import Role, create_csr, generate_key, key_pem
 from computemesh.security.credentials import Identity, load_identity, save_identity
-from computemesh.security.dask_tls import client_security
-from computemesh.testing import async_wait_for
+from computemesh.security.dask_tls import ClusterSecurity
 from tests.core.security.test_peer_verification import Exploit
 
 
@@ -43,21 +41,7 @@ def forge(cluster, directory, role, name, serial=12345):
     return identity
 
 
-def dask_addresses(cluster):
-    return [cluster.api.status().scheduler, cluster.node("desk")["worker"]]
-
-
-async def try_connect(identity, addresses, **handshake):
-    async def ping(address):
-        with contextlib.suppress(CommClosedError):
-            comm = await connect(address, ssl_context=identity.client_context(()), handshake_overrides=handshake)
-            return bool(await send_recv(comm, op="identity", close=True))
-        return False
-
-    return await asyncio.gather(*map(ping, addresses))
-
-
-async def test_forged_certificates_refused(shared_cluster, tmp_path):
+def test_forged_certificates_refused(shared_cluster, tmp_path):
     serial = x509.load_pem_x509_certificate(issue(shared_cluster, "user", "bob").certificate.read_bytes()).serial_number
     forged = [
         forge(shared_cluster, tmp_path / "serial", Role.ADMIN, "ghost"),
@@ -68,45 +52,23 @@ async def test_forged_certificates_refused(shared_cluster, tmp_path):
         for path in ("/v1/status", "/v1/feed"):
             with pytest.raises(AuthenticationError, match="not on the driver's allowlist"):
                 DriverClient(identity).get(path)
-    addresses = dask_addresses(shared_cluster)
-    assert await asyncio.gather(*(try_connect(identity, addresses) for identity in forged)) == [[False, False]] * 3
-
-
-async def test_client_refuses_forged_scheduler(shared_cluster, tmp_path):
-    forged = forge(shared_cluster, tmp_path, Role.SCHEDULER, "scheduler")
-    security = client_security(shared_cluster.api.identity, shared_cluster.api.status())
-    async with listen("tls://127.0.0.1", lambda comm: comm.close(), ssl_context=forged.server_context()) as listener:
-        with pytest.raises(CommClosedError, match="not on the driver's allowlist"):
-            await connect(listener.contact_address, **security.get_connection_args("client"))
 
 
 def test_sessions_cannot_be_resumed(shared_cluster):
-    context = shared_cluster.api.identity.client_context(())
-    for address in (shared_cluster.address, *dask_addresses(shared_cluster)):
-        with context.wrap_socket(socket.create_connection(parse_address(address.removeprefix("tls://")))) as channel:
-            if address == shared_cluster.address:
-                channel.sendall(b"GET /v1/status HTTP/1.0\r\n\r\n")
-            assert channel.recv(1)
-            assert not channel.session.has_ticket
-
-
-async def test_new_certificates_work_immediately(shared_cluster):
-    addresses = dask_addresses(shared_cluster)
-    identity = issue(shared_cluster, "user", "carol")
-    assert all(await try_connect(identity, addresses))
-    renew(identity)
-    assert all(await try_connect(identity, addresses))
-
-
-@pytest.mark.parametrize("role", ["node", "user"])
-async def test_handshake_runs_no_code(shared_cluster, role):
-    identity, addresses = issue(shared_cluster, role, f"hostile-{role}"), dask_addresses(shared_cluster)
-    exploit = Exploit(shared_cluster.shared / "unpickled")
-    assert not any(await try_connect(identity, addresses, extra=ToPickle(exploit)))
-    shared_cluster.api.post("/v1/revoke", {"name": identity.name})
-    assert not any(await try_connect(identity, addresses, extra=ToPickle(exploit)))
-    assert not exploit.path.exists()
-    await async_wait_for(lambda: shared_cluster.events("pickle-rejected"))
+    with shared_cluster.dask_client() as client:
+        dask_context = client.security.get_connection_args("client")["ssl_context"]
+        contexts = dict.fromkeys((client.scheduler.address, *client.nthreads()), dask_context)
+        for address, context in {
+            shared_cluster.address: shared_cluster.api.identity.client_context(()),
+            **contexts,
+        }.items():
+            with context.wrap_socket(
+                socket.create_connection(parse_address(address.removeprefix("tls://")))
+            ) as channel:
+                if address == shared_cluster.address:
+                    channel.sendall(b"GET /v1/status HTTP/1.0\r\n\r\n")
+                assert channel.recv(1)
+                assert not channel.session.has_ticket
 
 
 def test_revocation_ends_event_stream(shared_cluster):
@@ -120,46 +82,41 @@ def test_revocation_ends_event_stream(shared_cluster):
             assert b"certificates-revoked" not in line
 
 
-def test_worker_reply_not_unpickled(shared_cluster):
-    def add_handler(dask_worker):
-        dask_worker.handlers["hostile"] = lambda: ToPickle(1)
-
-    with shared_cluster.dask_client() as client:
-        client.run(add_handler)
-        with pytest.raises(OSError, match="sent a pickle"):
-            client.sync(client.scheduler.broadcast, msg={"op": "hostile"})
-
-
-def test_ordinary_replies_pass(shared_cluster):
-    with shared_cluster.dask_client() as client:
-        assert list(client.run(lambda: range(3)).values()) == [range(3)] * 2
-        with pytest.raises(ZeroDivisionError):
-            client.run(lambda: 1 / 0)
-        assert client.scatter([1j], broadcast=True)[0].result() == 1j
-        assert len(client.get_worker_logs()) == len(client.get_versions()["workers"]) == 2
-        assert "count" in client.profile()
-        assert len(client.sync(client.scheduler.broadcast, msg={"op": "get_monitor_info"})) == 2
-
-
-async def test_scheduler_certificate_revoked(shared_cluster, tmp_path):
-    stolen = load_identity(shutil.copytree(shared_cluster.home / "scheduler", tmp_path / "stolen"))
-    status, joined = shared_cluster.api.status(), len(shared_cluster.events("worker-joined"))
-    security = client_security(shared_cluster.api.identity, status)
-    shared_cluster.api.post("/v1/revoke", {"name": "scheduler"})
-    await async_wait_for(lambda: len(shared_cluster.events("worker-joined")) >= joined + 2)
-    async with Client(status.scheduler, security=security, asynchronous=True) as client:
-        assert await client.submit(abs, -1) == 1
-        assert await try_connect(stolen, await client.nthreads()) == [False, False]
-
-
 def test_work_continues_without_driver(shared_cluster):
-    status = shared_cluster.api.status()
-    security = client_security(shared_cluster.api.identity, status)
-    shared_cluster.stop("driver", signal.SIGKILL)
-    try:
-        with Client(status.scheduler, security=security) as client:
-            first = client.submit(abs, -3, workers=["desk"])
-            assert client.submit(pow, first, 2, workers=["rack"]).result(60) == 9
-    finally:
-        shared_cluster.start_driver()
-        shared_cluster.wait_for_nodes("desk", "rack")
+    with shared_cluster.dask_client() as connected:
+        warm_up = [connected.submit(abs, -1, workers=[node], pure=False) for node in ("desk", "rack")]
+        assert connected.gather(warm_up) == [1, 1]
+        shared_cluster.stop("driver", signal.SIGKILL)
+        try:
+            with Client(connected.scheduler.address, security=connected.security) as client:
+                first = client.submit(abs, -3, workers=["desk"])
+                assert client.submit(pow, first, 2, workers=["rack"]).result(60) == 9
+        finally:
+            shared_cluster.start_driver()
+            shared_cluster.wait_for_nodes("desk", "rack")
+
+
+async def test_revoked_node_leaves_clusters(shared_cluster, tmp_path):
+    shared_cluster.start_nodes("stolen")
+    with shared_cluster.dask_client(set_as_default=False) as client:
+        files = await asyncio.to_thread(client.run, read_credentials, workers=[shared_cluster.worker_address("stolen")])
+        for name, content in next(iter(files.values())).items():
+            (tmp_path / name).write_bytes(content)
+        arguments = ClusterSecurity(tmp_path).get_connection_args("worker")
+        addresses = [client.scheduler.address, shared_cluster.worker_address("desk")]
+        comms = [await connect(address, **arguments) for address in addresses]
+        shared_cluster.api.post("/v1/revoke", {"name": "stolen"})
+        exploit = Exploit(shared_cluster.shared / "unpickled")
+        for address, comm in zip(addresses, comms, strict=True):
+            with pytest.raises(CommClosedError):
+                await comm.read()
+            with contextlib.suppress(CommClosedError):
+                late = await connect(address, **arguments, handshake_overrides={"extra": ToPickle(exploit)})
+                with pytest.raises(CommClosedError):
+                    await send_recv(late, op="identity")
+        assert not exploit.path.exists()
+    shared_cluster.processes.pop("stolen").wait(60)
+
+
+def read_credentials(dask_worker):
+    return {file.name: file.read_bytes() for file in dask_worker.security.directory.iterdir()}

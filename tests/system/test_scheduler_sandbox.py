@@ -3,14 +3,12 @@
 import json
 import os
 import signal
-import socket
-import ssl
 from pathlib import Path
 
 import pytest
 
+from computemesh.exceptions import RequestRejectedError
 from computemesh.sandbox.scheduler import ISOLATING_LAYERS
-from computemesh.security.certificates import Role
 from computemesh.testing import is_alive, wait_for
 from tests.sandboxes import available_sandboxes
 from tests.system.conftest import new_cluster
@@ -23,12 +21,12 @@ ATTACKS = {
     "read through a link": "open(f'{project}/link/authority.key').read()",
     "hard link": "os.link(f'{home}/driver/authority.key', tempfile.mkdtemp() + '/key')",
     "chmod": "os.chmod(f'{home}/driver/authority.key', 0o600)",
-    "write the process record": "open(f'{home}/driver/scheduler.json', 'a')",
+    "write the process record": "open(f'{home}/driver/clusters/{cluster}/scheduler.json', 'a')",
     "write the package": "open(sys.modules['computemesh'].__file__, 'a')",
     "write PYTHONPATH": "open(f'{project}/probe.py', 'a')",
     "truncate": "os.open(f'{project}/empty', os.O_RDONLY | os.O_TRUNC)",
-    "plant a link": "os.symlink('/', sys.argv[sys.argv.index('--identity') + 1] + '/link')",
-    "replace a socket": "os.unlink(f'{sockets}/plots')",
+    "read the cluster's CA key": "open(f'{home}/driver/clusters/{cluster}/authority.pem').read()",
+    "replace a socket": "os.unlink(f'{sockets}/{cluster}.plots')",
     "proc root": "open(f'/proc/{driver}/root/{home}/driver/authority.key').read()",
     "proc fd": "os.readlink(f'/proc/{driver}/fd/1')",
     "proc mem": "open(f'/proc/{driver}/mem', 'rb')",
@@ -75,12 +73,6 @@ def stopped_cluster(tmp_path):
         yield cluster
 
 
-def served_certificate(cluster):
-    context = cluster.api.identity.client_context((Role.SCHEDULER,))
-    with context.wrap_socket(socket.create_connection(("127.0.0.1", cluster.scheduler_port))) as connection:
-        return ssl.DER_cert_to_PEM_cert(connection.getpeercert(binary_form=True))
-
-
 @pytest.mark.sandbox
 @pytest.mark.parametrize("layer", ISOLATING_LAYERS)
 def test_graph_is_confined(stopped_cluster, layer):
@@ -101,21 +93,22 @@ def test_graph_is_confined(stopped_cluster, layer):
         "driver": cluster.processes["driver"].pid,
     }
     with cluster.dask_client(cluster.login("bob")) as client:
+        names["cluster"] = client.security.cluster
         future = client.submit(str, Payload(f"import probe; probe.run({ATTACKS!r}, {names!r})"), key="attack")
         [(_, succeeded)] = wait_for(lambda: client.get_events("probe"), "the probe's result")
         future.release()
     assert list(succeeded) == ["control"]
     assert "Warning: no sandbox" not in cluster.log("driver")
 
-    # The next driver adopts the scheduler, can renew its certificate, and stops all of its processes.
+    # The next driver adopts the scheduler, and stops all of its processes.
     scheduler = cluster.scheduler_process()
     processes = [scheduler, *scheduler.children(recursive=True)]
-    work = Path(json.loads((cluster.home / "driver" / "scheduler.json").read_text())["work"])
+    work = Path(
+        json.loads((cluster.home / "driver" / "clusters" / names["cluster"] / "scheduler.json").read_text())["work"]
+    )
     cluster.stop("driver", signal.SIGKILL)
     cluster.start_driver(**settings)
-    before = served_certificate(cluster)
-    cluster.api.post("/v1/revoke", {"name": "scheduler"})
-    assert before != served_certificate(cluster) == (cluster.home / "scheduler" / "own.crt").read_text()
+    wait_for(lambda: "adopted" in cluster.events("scheduler-started")[-1]["text"], "the adoption")
     assert all(map(is_alive, processes))
     assert cluster.stop("driver") == 0
     wait_for(lambda: not any(map(is_alive, processes)), "the end of the scheduler's processes")
@@ -130,8 +123,11 @@ def test_warns_without_sandbox(stopped_cluster):
         "landlock.version = lambda: 0\n"
         "seccomp.library = lambda: None\n"
     )
+    cluster.environment["DASK_COMPUTEMESH__CLUSTERS__ALLOW_UNSANDBOXED"] = "False"
     cluster.start_driver(PATH=os.devnull, PYTHONPATH=str(cluster.directory), DASK_COMPUTEMESH__DRIVER__SANDBOX="auto")
     assert cluster.api.status().scheduler_sandbox == "off"
     wait_for(lambda: "Warning: no sandbox" in cluster.log("driver"), "the warning")
     with cluster.dask_client() as client:
         assert client.nthreads() == {}
+        with pytest.raises(RequestRejectedError, match="cannot isolate schedulers"):
+            cluster.dask_client(cluster.login("bob"))

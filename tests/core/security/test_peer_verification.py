@@ -1,24 +1,18 @@
 """Peer verification on real TLS connections, on the listening and on the connecting side."""
 
-import asyncio
 import contextlib
 import os
-import pickle
+import ssl
+import time
 
 import pytest
-from cryptography import x509
 from distributed.comm import CommClosedError, connect, listen
-from distributed.core import send_recv
-from distributed.protocol.serialize import ToPickle, to_serialize
+from distributed.protocol.serialize import ToPickle
 
-from computemesh.exceptions import ConfigurationError
-from computemesh.security import peer_verification
-from computemesh.security.allowlist import Allowlist, AllowlistUpdate
 from computemesh.security.certificates import Role
-from computemesh.security.dask_tls import MeshSecurity
-from computemesh.security.peer_verification import PeerVerifier
+from computemesh.security.cluster_authority import ClusterAuthority
+from computemesh.security.dask_tls import ClusterSecurity, save_cluster_credentials
 from computemesh.testing import async_wait_for
-from tests.node_agent.fake_driver import Authority
 
 
 class Exploit:
@@ -31,43 +25,40 @@ class Exploit:
         return os.makedirs, (str(self.path), 0o777, True)
 
 
+def create_security(authority, directory, role, name, scheduler="tls://127.0.0.1:1", report=None):
+    save_cluster_credentials(directory, authority.issue(role, name, scheduler))
+    return ClusterSecurity(directory, report)
+
+
 class Pair:
-    """A verifying end and a node that uses Dask's own transport."""
+    """A scheduler and a node of one cluster."""
 
     def __init__(self, directory, incoming):
-        authority = Authority()
-        self.identity = authority.identity(directory / "own", Role.SCHEDULER, "scheduler", "")
-        self.node = authority.identity(directory / "node", Role.NODE, "desk", "")
-        self.serial = x509.load_pem_x509_certificate(self.node.certificate.read_bytes()).serial_number
-        self.listed = AllowlistUpdate(valid=authority.issued)
-        self.refusals = []
-        self.verifier = PeerVerifier(Allowlist(), lambda *refusal: self.refusals.append(refusal))
-        self.verifier.update(self.listed)
+        authority, self.refusals = ClusterAuthority.create("alice-1"), []
+        self.security = create_security(
+            authority, directory / "own", Role.SCHEDULER, "alice-1", report=lambda *args: self.refusals.append(args)
+        )
+        self.node = create_security(authority, directory / "node", Role.NODE, "desk")
         self.exploit = Exploit(directory / "unpickled")
         self.incoming = incoming
         self.own = self.other = None
 
     async def open(self, **handshake):
         """Connect both ends. `own` stays None if the node is refused."""
-        security = MeshSecurity(self.identity, self.verifier)
 
         async def accept(comm):
             setattr(self, "own" if self.incoming else "other", comm)
 
-        arguments = (
-            security.get_listen_args("scheduler") if self.incoming else {"ssl_context": self.node.server_context()}
-        )
-        async with listen("tls://127.0.0.1", accept, **arguments) as listener:
-            address = listener.contact_address
+        server, client = (self.security, self.node) if self.incoming else (self.node, self.security)
+        async with listen("tls://127.0.0.1", accept, **server.get_listen_args("worker")) as listener:
+            address, arguments = listener.contact_address, client.get_connection_args("worker")
             with contextlib.suppress(CommClosedError):
                 if self.incoming:
-                    self.other = await connect(
-                        address, ssl_context=self.node.client_context(()), handshake_overrides=handshake
-                    )
+                    self.other = await connect(address, **arguments, handshake_overrides=handshake)
                 else:
                     on_connection = listener.on_connection
                     listener.on_connection = lambda comm: on_connection(comm, handshake)
-                    self.own = await connect(address, **security.get_connection_args("scheduler"))
+                    self.own = await connect(address, **arguments)
             await async_wait_for(lambda: self.refusals or (self.own and self.other))
 
 
@@ -79,86 +70,50 @@ async def pair(request, tmp_path):
         comm.abort()
 
 
-@pytest.mark.parametrize("wrap", [ToPickle, to_serialize])
-async def test_handshake_not_unpickled(pair, wrap):
-    await pair.open(extra=wrap(pair.exploit))
-    assert not pair.exploit.path.exists()
-
-
-@pytest.mark.parametrize("wrap", [ToPickle, to_serialize])
-@pytest.mark.parametrize("trusted", [True, False])
-async def test_unpickling_depends_on_role(pair, wrap, trusted):
-    pair.verifier.unpickle_from = {Role.NODE if trusted else Role.USER}
-    await pair.open()
-    await pair.other.write({"data": wrap(pair.exploit)})
-    with contextlib.suppress(ConnectionAbortedError):
-        await pair.own.read()
-    assert pair.exploit.path.exists() == trusted
-
-
-async def test_error_reply_not_unpickled(pair):
-    pair.verifier.unpickle_from = {Role.USER}
-    await pair.open()
-    await pair.other.write(
-        {"status": "uncaught-error", "exception": pickle.dumps(pair.exploit), "exception_text": "broken"}
-    )
-    with pytest.raises(Exception, match="broken"):
-        await send_recv(pair.own, op="ping")
-    assert not pair.exploit.path.exists()
+async def test_member_may_send_pickles(pair):
+    await pair.open(extra=ToPickle(pair.exploit))
+    assert pair.exploit.path.exists()
 
 
 async def test_revoked_refused_before_read(pair):
-    pair.verifier.update(AllowlistUpdate(revoked=(pair.serial,)))
+    pair.security.verifier.revoke({"desk": time.time()})
     await pair.open(extra=ToPickle(pair.exploit))
     assert pair.own is None
-    assert pair.refusals == [("certificate-rejected", "desk", "its certificate was revoked")]
+    assert not pair.exploit.path.exists()
+    assert pair.refusals == [("certificate-rejected", "desk", "it was revoked")]
 
 
-async def test_unlisted_refused(pair, monkeypatch):
-    monkeypatch.setattr(peer_verification, "UPDATE_TIMEOUT", 0)
-    pair.verifier.update(AllowlistUpdate(valid={"another digest": "desk"}))
+async def test_rejoined_node_accepted(pair):
+    pair.security.verifier.revoke({"desk": time.time() - 60, "rack": time.time()})
     await pair.open()
-    assert pair.own is None
-
-
-async def test_new_certificate_waits_for_update(pair):
-    pair.verifier.update(AllowlistUpdate())
-    opening = asyncio.create_task(pair.open())
-    await async_wait_for(lambda: pair.other)
-    assert pair.own is None
-    pair.verifier.update(pair.listed)
-    await opening
     assert not pair.own.closed()
 
 
 async def test_revocation_closes_connection(pair):
     await pair.open()
-    pair.verifier.update(AllowlistUpdate(valid={"replacement": "desk"}, revoked=(pair.serial,)))
-    assert pair.own.closed()
-
-
-async def test_connection_outlives_certificate_until_revoked(pair):
-    await pair.open()
-    pair.verifier.update(AllowlistUpdate(valid={"renewed": "desk"}))
-    assert not pair.own.closed()
-    pair.verifier.update(AllowlistUpdate())
+    pair.security.verifier.revoke({"desk": time.time()})
     assert pair.own.closed()
 
 
 @pytest.mark.parametrize("scheme", ["tcp", "ws", "wss"])
 async def test_other_transports_refused(tmp_path, scheme):
-    pair = Pair(tmp_path, incoming=False)
-    arguments = MeshSecurity(pair.identity, pair.verifier).get_connection_args("scheduler")
+    arguments = Pair(tmp_path, incoming=False).security.get_connection_args("scheduler")
     with pytest.raises((RuntimeError, CommClosedError), match=r"encryption required|tls:// addresses only"):
         await connect(f"{scheme}://127.0.0.1:1", timeout=1, **arguments)
 
 
-async def test_no_node_accepted_without_verifier(tmp_path):
-    pair = Pair(tmp_path, incoming=False)
-    security = MeshSecurity(pair.identity)
-    for arguments in (security.get_listen_args, security.get_connection_args):
-        with pytest.raises(ConfigurationError, match="revoked nodes"):
-            arguments("worker")
-    async with listen("tls://127.0.0.1", lambda comm: comm.close(), ssl_context=pair.node.server_context()) as listener:
-        with pytest.raises(CommClosedError):
-            await connect(listener.contact_address, **security.get_connection_args("client"))
+async def test_node_cannot_impersonate_scheduler(tmp_path):
+    authority = ClusterAuthority.create("alice-1")
+    node = create_security(authority, tmp_path / "node", Role.NODE, "desk")
+    async with listen("tls://127.0.0.1", lambda comm: comm.close(), **node.get_listen_args("worker")) as listener:
+        client = create_security(authority, tmp_path / "user", Role.USER, "alice", listener.contact_address)
+        with pytest.raises(CommClosedError, match="cannot act as the scheduler"):
+            await connect(listener.contact_address, **client.get_connection_args("client"))
+
+
+async def test_other_cluster_is_not_trusted(tmp_path):
+    alice = create_security(ClusterAuthority.create("alice-1"), tmp_path / "alice", Role.USER, "alice")
+    bob = create_security(ClusterAuthority.create("bob-1"), tmp_path / "bob", Role.SCHEDULER, "bob-1")
+    async with listen("tls://127.0.0.1", lambda comm: comm.close(), **bob.get_listen_args("scheduler")) as listener:
+        with pytest.raises((CommClosedError, ssl.SSLError)):
+            await connect(listener.contact_address, **alice.get_connection_args("client"))

@@ -8,7 +8,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from computemesh.driver.scheduler.process import ProcessState, SchedulerProcess
+from computemesh.driver.clusters.process import ProcessState, SchedulerProcess
 from computemesh.exceptions import ConfigurationError
 from computemesh.sandbox import scheduler
 from computemesh.sandbox.layers import Layer
