@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import time
+from collections.abc import Iterable
 from typing import Any
 
 from computemesh.driver.api.base import ADMIN_ROLES, ApiHandler
@@ -14,7 +15,7 @@ from computemesh.driver.state.journal import RecordFilter
 from computemesh.driver.state.model import JournalRecord
 from computemesh.exceptions import AuthenticationError, RequestRejectedError
 from computemesh.protocol.codec import to_builtins
-from computemesh.security.certificates import Role
+from computemesh.security.certificates import Peer, Role
 from computemesh.utils.time import parse_duration
 
 MAX_COUNT = 10_000  # events per request
@@ -34,7 +35,7 @@ class EventsHandler(ApiHandler):
         if self.get_query_argument("follow", "") == "1":
             await self._stream(count, node)
         else:
-            self.write_json(await _search(self.events, count, RecordFilter(node=node), self.peer.role))
+            self.write_json(await _search(self.events, count, RecordFilter(node=node), self.peer))
 
     def on_connection_close(self) -> None:
         """Stop streaming when the client disconnects."""
@@ -63,12 +64,12 @@ class EventsHandler(ApiHandler):
         try:
             # Records that are written during the query arrive through the subscription.
             history = RecordFilter(node=node, before=self.events.last_sequence + 1)
-            for event in await _search(self.events, count, history, self.peer.role):
+            for event in await _search(self.events, count, history, self.peer):
                 self.write(json.dumps(event) + "\n")
             while self._streaming:
                 self._wakeup.clear()
-                for record in backlog:
-                    self.write(json.dumps(serialize_event(record, self.peer.role)) + "\n")
+                for event in serialize_events(backlog, self.peer):
+                    self.write(json.dumps(event) + "\n")
                 backlog.clear()
                 await self.flush()
                 await self._wakeup.wait()
@@ -96,12 +97,21 @@ class AuditHandler(ApiHandler):
             raise RequestRejectedError(f"Invalid since={since}. Use a duration such as 30min, 24h or 7d.") from None
         selection = RecordFilter(node, user, kind, start, self.get_int_argument("before", 0, 2**63 - 1))
         count = self.get_int_argument("count", 100, MAX_COUNT)
-        self.write_json(await _search(self.events, count, selection, self.peer.role))
+        self.write_json(await _search(self.events, count, selection, self.peer))
 
 
-async def _search(events: EventLog, count: int, selection: RecordFilter, role: Role) -> list[dict[str, Any]]:
+async def _search(events: EventLog, count: int, selection: RecordFilter, peer: Peer) -> list[dict[str, Any]]:
     records = await events.search(count, selection)
-    return await asyncio.to_thread(lambda: [serialize_event(record, role) for record in records])
+    return await asyncio.to_thread(serialize_events, records, peer)
+
+
+def serialize_events(records: Iterable[JournalRecord], peer: Peer) -> list[dict[str, Any]]:
+    """Convert the records that `peer` may see. Events of a cluster can contain its task keys and error messages."""
+    return [
+        serialize_event(record, peer.role)
+        for record in records
+        if peer.role is Role.ADMIN or "cluster" not in record.data or record.data.get("user") == peer.name
+    ]
 
 
 def serialize_event(record: JournalRecord, role: Role) -> dict[str, Any]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import uuid
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from itertools import accumulate
@@ -18,7 +18,7 @@ import dask
 from dask.typing import Key
 from distributed import Client, Future
 
-from computemesh.kernel.client.connection import current_job_label, use_job_label
+from computemesh.kernel.client.dask_client import current_job_label, use_job_label
 from computemesh.kernel.client.futures import as_mesh_future
 from computemesh.kernel.remote.cell import CellSpec, get_outcome, load_kept_value, run_and_keep, run_cell, run_chunk
 from computemesh.kernel.remote.source import VALUE_KEY
@@ -48,8 +48,10 @@ class CellOptions:
     progress_after: float = 2.0
     """Delay in seconds. A negative value disables progress."""
     priority: int = 0
-    workers: tuple[str, ...] = ()
-    """Addresses selected by ``--where``. Empty allows all workers."""
+    nodes: tuple[str, ...] = ()
+    """The nodes selected by ``--where``. Empty allows all nodes."""
+    nodes_by_name: bool = False
+    """Whether nodes are given by name, as on a mesh, where they may have no worker yet. Otherwise by worker address."""
     max_output_lines: int = -1
     """A negative value disables truncation."""
     max_output_characters: int = 64_000
@@ -65,16 +67,23 @@ class RunInput:
 
     packed: Packed | None = None
     """Serialized loop item, if the cell has a loop."""
-    worker: str = ""
-    """Address of the required worker, for ``--each``."""
+    node: str = ""
+    """The required node, for ``--each``."""
 
 
 class CellGraph:
     """The Dask tasks of one cell. A task executes one run or a chunk of runs."""
 
     def __init__(
-        self, client: Client, cell: CellSpec, shared: Packed, items: Sequence[RunInput], options: CellOptions
+        self,
+        client: Client,
+        cell: CellSpec,
+        shared: Packed,
+        items: Sequence[RunInput],
+        options: CellOptions,
+        count_slots: Callable[[], int],
     ) -> None:
+        self._count_slots = count_slots
         self._client, self._cell, self._shared = client, cell, shared
         self._items, self._options = items, options
         # Dask groups tasks by the text before the first hyphen, so auxiliary tasks insert their suffix there.
@@ -100,22 +109,22 @@ class CellGraph:
             if several and len(self._shared.data) > MIN_SHARED_SIZE:
                 self._data = submit_shared(self._client, self._shared.data, self._prefix.replace("-", "_names-", 1))
             if self._can_chunk():
-                sizes = chunk_sizes(len(self._items), max(1, sum(self._client.nthreads().values())))
+                sizes = chunk_sizes(len(self._items), self._count_slots())
                 if sizes[0] > 1:
                     self.keys = [""] * len(self._items)
                     return self._submit_chunks(range(len(self._items)), sizes)
             function = run_and_keep if self._cell.keep else run_cell
             arguments = [self._run_arguments(index) for index in range(len(self._items))]
             self.keys = [f"{self._prefix}-{index}" for index in range(len(self._items))]
-            if several and not any(item.worker for item in self._items):
+            if several and not any(item.node for item in self._items):
                 runs = self._client.map(
                     function, *zip(*arguments, strict=True), key=self.keys, **self._submit_options()
                 )
             else:
-                runs = [
-                    self._client.submit(function, *args, key=key, **self._submit_options(item.worker))
-                    for args, key, item in zip(arguments, self.keys, self._items, strict=True)
-                ]
+                runs = []
+                for args, key, item in zip(arguments, self.keys, self._items, strict=True):
+                    with self._annotate(item.node):
+                        runs.append(self._client.submit(function, *args, key=key, **self._submit_options(item.node)))
         self.runs = self.outcomes = runs
         if self._cell.keep:
             with dask.annotate(mesh={}):  # Auxiliary tasks must not inherit any requirements.
@@ -136,9 +145,12 @@ class CellGraph:
         self._data, self._items = b"", ()
 
     @contextmanager
-    def _annotate(self) -> Iterator[None]:
+    def _annotate(self, node: str = "") -> Iterator[None]:
         reuse = {REUSE_GROUP_ANNOTATION: self._reuse_group} if len(self._items) > 1 else {}
-        with use_job_label(self._job_label), dask.annotate(mesh=_build_annotation(self._options), **reuse):
+        annotation = _build_annotation(self._options)
+        if self._options.nodes_by_name and (node or self._options.nodes):
+            annotation["nodes"] = [node] if node else list(self._options.nodes)
+        with use_job_label(self._job_label), dask.annotate(mesh=annotation, **reuse):
             yield
 
     def _run_arguments(self, index: int) -> tuple[object, ...]:
@@ -147,8 +159,13 @@ class CellGraph:
         # The pickles refer to futures by index. Dask replaces the futures in these lists with their results.
         return self._cell, self._data, item_data, index, list(self._shared.futures), list(item_futures)
 
-    def _submit_options(self, worker: str = "") -> dict[str, Any]:
-        workers = [worker] if worker else list(self._options.workers) or None
+    def _get_workers(self, node: str = "") -> list[str] | None:
+        if self._options.nodes_by_name:
+            return None
+        return [node] if node else list(self._options.nodes) or None
+
+    def _submit_options(self, node: str = "") -> dict[str, Any]:
+        workers = self._get_workers(node)
         return {"workers": workers, "retries": self._options.retries, "priority": self._options.priority, "pure": False}
 
     def _can_chunk(self) -> bool:
@@ -171,7 +188,7 @@ class CellGraph:
             chunks,
             [list(self._shared.futures)] * len(chunks),
             key=[f"{self._prefix}-{chunk[0]}.{self._submissions}" for chunk in chunks],
-            workers=list(self._options.workers) or None,
+            workers=self._get_workers(),
             priority=self._options.priority,
             pure=False,
         )
