@@ -43,6 +43,7 @@ from computemesh.driver.api.tasks import (
 )
 from computemesh.driver.api.tokens import TokenHandler, TokensHandler
 from computemesh.driver.api.websockets import AgentSocket
+from computemesh.driver.api.wheels import MissingWheelsHandler, WheelDownloadHandler, WheelUploadHandler
 from computemesh.driver.core import Driver
 from computemesh.driver.dashboard.endpoint import DashboardEndpoint, LoginLinkHandler
 from computemesh.driver.dashboard.page import page_routes
@@ -83,6 +84,13 @@ def create_api_application(driver: Driver, endpoint: DashboardEndpoint | None) -
         (r"/v1/events", EventsHandler, {"events": events}),
         (r"/v1/savings", SavingsHandler, {"usage": driver.usage, "prices": driver.prices}),
         (r"/v1/upgrade", UpgradeHandler, {"upgrades": driver.upgrades}),
+        (r"/v1/wheels", MissingWheelsHandler, {"wheels": driver.wheels}),
+        (r"/v1/wheels/([^/]+)", WheelUploadHandler, {"wheels": driver.wheels}),
+        (
+            r"/v1/wheels/([^/]+)/([^/]+)",
+            WheelDownloadHandler,
+            {"wheels": driver.wheels, "may_download": driver.clusters.has_allocation},
+        ),
         (r"/metrics", MetricsHandler, {"nodes": nodes, "clusters": driver.clusters, "usage": driver.usage}),
         (r"/install.sh", InstallScriptHandler, {"installer": driver.installer}),
         (r"/install/([\w.-]+)", WheelHandler, {"installer": driver.installer}),
@@ -122,9 +130,9 @@ def _build_shared_routes(driver: Driver, root: str, api_root: str) -> list[Route
         (rf"{api_root}/nodes/([^/]+)/({'|'.join(NODE_ACTIONS)})", NodeActionHandler, nodes | node_actions),
         (rf"{api_root}/nodes/([^/]+)/({'|'.join(OWNER_ACTIONS)})", OwnerActionHandler, nodes | events | processes),
         # The first matching route is used.
-        (rf"{api_root}/migrate", MigrateHandler, clusters | events),
+        (rf"{api_root}/migrate", MigrateHandler, clusters),
         (rf"{api_root}/{STOP_CLUSTER}", StopClusterHandler, clusters),
-        (rf"{api_root}/({'|'.join(TASK_ACTIONS)})", TaskActionHandler, clusters | events | processes),
+        (rf"{api_root}/({'|'.join(TASK_ACTIONS)})", TaskActionHandler, clusters | processes),
         (rf"{api_root}/details/node", NodeDetailsHandler, nodes),
         (rf"{api_root}/details/({'|'.join(DETAIL_KINDS)})", TaskDetailsHandler, clusters | processes),
     ]
