@@ -10,21 +10,10 @@ from typing import Any
 
 from distributed.security import Security
 
-from computemesh.models.clusters import ClusterCredentials
 from computemesh.security.certificates import MeshSSLContext
-from computemesh.security.credentials import write_private
+from computemesh.security.cluster_credentials import AUTHORITY_FILE, CERTIFICATE_FILE, METADATA_FILE
+from computemesh.security.cluster_credentials import save_cluster_credentials as save_cluster_credentials
 from computemesh.security.peer_verification import PeerVerifier
-
-AUTHORITY_FILE, CERTIFICATE_FILE, METADATA_FILE = "ca.crt", "own.pem", "cluster.json"
-
-
-def save_cluster_credentials(directory: Path, credentials: ClusterCredentials) -> None:
-    """Store credentials for `ClusterSecurity`. Existing instances use the new certificate for later connections."""
-    write_private(directory / AUTHORITY_FILE, credentials.authority.encode())
-    # One file, so that a renewal replaces the key and the certificate atomically.
-    write_private(directory / CERTIFICATE_FILE, (credentials.key + credentials.certificate).encode())
-    metadata = {"cluster": credentials.cluster, "scheduler": credentials.scheduler}
-    write_private(directory / METADATA_FILE, json.dumps(metadata).encode())
 
 
 class ClusterSecurity(Security):

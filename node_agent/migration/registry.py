@@ -1,4 +1,4 @@
-"""Lifecycle of an agent's migratable task processes.
+"""Lifecycle of one cluster's migratable task processes.
 
 See `computemesh.node_agent.migration` for the terms *helper*, *post-copy* and *adopt*.
 """
@@ -12,7 +12,7 @@ import os
 import shutil
 import signal
 from collections import Counter
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Callable, Coroutine, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -22,7 +22,7 @@ from typing import TypeVar, TypeVarTuple
 from computemesh.node_agent.migration import MigrationError
 from computemesh.node_agent.migration.container.mounts import WORKER_MOUNT, ContainerConfig
 from computemesh.node_agent.migration.helper.client import HELPER_EXITED, HelperClient
-from computemesh.node_agent.migration.helper.protocol import TaskExited
+from computemesh.node_agent.migration.helper.protocol import HelperReady, TaskExited
 from computemesh.node_agent.migration.helper.settings import grant_access
 from computemesh.node_agent.platforms.processes import KILL, get_process_state
 from computemesh.protocol.agent import MigrationStatus
@@ -36,29 +36,35 @@ T = TypeVar("T")
 Args = TypeVarTuple("Args")
 MIGRATED = "migrated"
 """Exit reason for a process that continues on another node."""
+NO_WORKER = "the cluster has no worker for migratable tasks on this node"
 MAX_THREADS = 64
 
 
 @dataclass(frozen=True, slots=True)
-class AgentHooks:
-    """Callbacks from the migration manager to the rest of the agent."""
+class NodeHooks:
+    """Callbacks to the agent that are the same for all clusters."""
 
-    get_container: Callable[[], ContainerConfig | None]
-    """Returns None while no worker is running."""
-    get_host: Callable[[], str]
-    """Returns the address at which other nodes reach this one."""
     send_to_driver: Callable[[Message], bool]
     """Returns False if the driver is disconnected."""
-    send_to_worker: Callable[[Message], None]
-    track: Callable[[int], None]
-    """Counts a process tree toward the mesh's resource usage."""
-    untrack: Callable[[int], None]
-    apply_limits: Callable[[int], None]
-    """Applies the worker's resource limits to a process."""
-    get_free_memory: Callable[[], int]
-    """Returns the unused bytes of the memory allocation. Blocks."""
     get_rate_limit: Callable[[], float]
     """Returns the owner's bandwidth limit in bits per second, or infinity."""
+
+
+@dataclass(frozen=True, slots=True)
+class AllocationHooks:
+    """The container configuration for one run of a worker, and callbacks to its allocation."""
+
+    container: ContainerConfig
+    send_to_worker: Callable[[Message], None]
+    track: Callable[[int], None]
+    """Counts a process tree toward the allocation's resource usage."""
+    untrack: Callable[[int], None]
+    apply_limits: Callable[[int], None]
+    """Applies the allocation's resource limits to a process."""
+    get_free_memory: Callable[[], int]
+    """Returns the unused bytes of the allocation's memory. Blocks."""
+    list_packages: Callable[[], Mapping[str, str]]
+    """Returns the version of each package in the allocation's environment. Blocks."""
 
 
 @dataclass
@@ -99,24 +105,51 @@ def check_alive(process: ManagedProcess) -> None:
         raise MigrationError("the process exited right after it was restored")
 
 
+def _share_uploads(container: ContainerConfig, uid: int) -> None:
+    """Let tasks read the worker's directory, which contains the modules from `Client.upload_file`."""
+    try:
+        for bind in container.binds:
+            if bind.target == WORKER_MOUNT:
+                grant_access(Path(bind.source), uid, os.R_OK | os.X_OK)
+    except OSError as error:
+        logger.warning("Migratable tasks cannot access uploaded modules: %s", error)
+
+
 class ProcessRegistry:
     """Starts, suspends and kills processes through the helper. Call its methods on the agent's event loop."""
 
-    def __init__(self, agent: AgentHooks, random: Random) -> None:
-        self._agent, self._random = agent, random
-        self.available = False
-        """Whether the migration self-test has passed."""
-        self.privileged = False
+    def __init__(self, node: NodeHooks, random: Random) -> None:
+        self._node, self._random = node, random
+        self.allocation: AllocationHooks | None = None
+        """Set while the cluster has a worker that supports migration."""
+        self.privileged = hasattr(os, "geteuid") and os.geteuid() == 0
         """Whether the agent runs as root."""
         self.processes: dict[str, ManagedProcess] = {}
         self.removing: Counter[str] = Counter()
         """Pending removals by process name."""
         self.suspended = False
+        self._throttled = False
         self._warm: ManagedProcess | None = None  # An idle process, started in advance for the next task.
         self._refilling = False
         self._helper: HelperClient | None = None
         self._threads = ThreadPoolExecutor(MAX_THREADS, thread_name_prefix="migration")
         self._tasks: set[asyncio.Task[None]] = set()
+
+    @property
+    def idle(self) -> bool:
+        """Whether there is neither a worker nor any background work."""
+        return self.allocation is None and not self._tasks
+
+    def get_allocation(self) -> AllocationHooks:
+        """Return the allocation, or raise `MigrationError` if it has no worker."""
+        if self.allocation is None:
+            raise MigrationError(NO_WORKER)
+        return self.allocation
+
+    def send_to_worker(self, message: Message) -> None:
+        """Send a message to the worker, if there is one."""
+        if self.allocation is not None:
+            self.allocation.send_to_worker(message)
 
     def list_processes(self) -> list[ManagedProcess]:
         """Return all processes, including the warm one."""
@@ -128,13 +161,20 @@ class ProcessRegistry:
             helper = self.get_helper()
             warm, self._warm = self._warm, None
             if warm is not None:
-                await self.run_in_thread(helper.rename, warm.name, name)
+                try:
+                    await self.run_in_thread(helper.rename, warm.name, name)
+                except MigrationError:
+                    # A process outside the registry would not be suspended for the owner.
+                    await self.remove(warm.name)
+                    raise
+                if self.suspended:
+                    helper.suspend(name)
                 warm.name = name
             self.processes[name] = warm or await self._launch(helper, name)
         except MigrationError as error:
-            self._agent.send_to_worker(ProcessExited(name=name, code=1, text=str(error)))
+            self.send_to_worker(ProcessExited(name=name, code=1, text=str(error)))
             return
-        self._agent.send_to_worker(ProcessStarted(name=name))
+        self.send_to_worker(ProcessStarted(name=name))
         if has_exited(self.processes[name].pid):
             # The exit notification may have arrived before the process was registered.
             self._on_exit(TaskExited(name, 1, 0.0), "the process exited during startup")
@@ -142,7 +182,9 @@ class ProcessRegistry:
 
     async def _launch(self, helper: HelperClient, name: str) -> ManagedProcess:
         process = ManagedProcess(name, await self.run_in_thread(helper.launch, name))
-        self._agent.apply_limits(process.pid)
+        if self._helper is not helper:
+            raise MigrationError(HELPER_EXITED)
+        self.get_allocation().apply_limits(process.pid)
         if self.suspended:
             helper.suspend(name)
         return process
@@ -178,8 +220,8 @@ class ProcessRegistry:
                     await self.run_in_thread(self._helper.remove, name)
                     return
             # The processes exited with the helper, so only files remain.
-            if (container := self._agent.get_container()) is not None:
-                directory = Path(container.tasks_directory, name)
+            if self.allocation is not None:
+                directory = Path(self.allocation.container.tasks_directory, name)
                 await self.run_in_thread(lambda: shutil.rmtree(directory, ignore_errors=True))
         finally:
             self.removing -= Counter([name])
@@ -195,7 +237,7 @@ class ProcessRegistry:
     def release_hold(self, process: ManagedProcess) -> None:
         """Resume a dumped or restored process, unless it is paused or the node is suspended."""
         process.held = False
-        if self.suspended or process.paused:
+        if self.suspended or self._throttled or process.paused:
             self._suspend([process])
         else:
             self._resume(process)
@@ -206,7 +248,7 @@ class ProcessRegistry:
         if process is None:
             return
         process.paused = paused
-        if not self.suspended and not process.held:
+        if not self.suspended and not self._throttled and not process.held:
             if paused:
                 self._suspend([process])
             else:
@@ -245,36 +287,38 @@ class ProcessRegistry:
     def resume(self) -> None:
         """Resume the processes that are neither held nor paused."""
         self.suspended = False
-        for process in self.list_processes():
-            if not process.held and not process.paused:
-                self._resume(process)
+        self.set_throttled(False)
         if self.processes:
             self.create_task(self._refill())
+
+    def set_throttled(self, throttled: bool) -> None:
+        """Stop or continue all processes for one phase of a duty cycle. Holds and pauses take precedence."""
+        self._throttled = throttled
+        processes = [process for process in self.list_processes() if not process.held and not process.paused]
+        if throttled:
+            self._suspend(processes)
+        elif not self.suspended:
+            for process in processes:
+                self._resume(process)
 
     def get_helper(self) -> HelperClient:
         """Return the current worker's helper, connecting on first use. Raise `MigrationError` if there is none."""
         if self._helper is not None:
             return self._helper
-        container = self._agent.get_container()
-        if container is None or not self.available:
-            raise MigrationError("migration is currently unavailable on this node")
-        loop = asyncio.get_running_loop()
+        allocation, loop = self.get_allocation(), asyncio.get_running_loop()
 
         def call_soon(function: Callable[..., None], *arguments: object) -> None:
             with contextlib.suppress(RuntimeError):  # The event loop is closed.
                 loop.call_soon_threadsafe(function, *arguments)
 
-        try:
-            # The worker's directory contains the modules from `Client.upload_file`.
-            for bind in container.binds:
-                if bind.target == WORKER_MOUNT:
-                    grant_access(Path(bind.source), container.uid, os.R_OK | os.X_OK)
-        except OSError as error:
-            logger.warning("Migratable tasks cannot access uploaded modules: %s", error)
+        def on_ready(ready: HelperReady) -> None:
+            _share_uploads(allocation.container, ready.task_uid)  # This precedes the response to the first request.
+            call_soon(allocation.track, ready.pid)
+
         helper = self._helper = HelperClient(
-            container,
+            allocation.container,
             self.privileged,
-            on_ready=lambda ready: call_soon(self._agent.track, ready.pid),
+            on_ready=on_ready,
             on_task_exit=lambda exited: call_soon(self._on_exit, exited),
             on_close=lambda: call_soon(self._on_helper_exit, helper),
         )
@@ -288,10 +332,10 @@ class ProcessRegistry:
         if exited.disk_usage:
             text = f"Migratable tasks used {exited.disk_usage / 1e9:.2f} GB of disk space. The largest one was killed."
             logger.warning("%s", text)
-            self._agent.send_to_driver(NodeEvent(kind="disk-exceeded", text=text, data={"bytes": exited.disk_usage}))
+            self._node.send_to_driver(NodeEvent(kind="disk-exceeded", text=text, data={"bytes": exited.disk_usage}))
         if process is not None:
             text = MIGRATED if process.migrated else reason or exited.reason
-            self._agent.send_to_worker(
+            self.send_to_worker(
                 ProcessExited(name=exited.name, code=exited.returncode, cpu=exited.cpu_seconds, text=text)
             )
             self.create_task(self.remove(exited.name))
@@ -302,7 +346,7 @@ class ProcessRegistry:
             return
         logger.warning("The migration helper has exited. Its tasks will be restarted.")
         self._helper = None
-        self._agent.untrack(helper.pid)
+        self.get_allocation().untrack(helper.pid)
         for process in self.list_processes():
             with contextlib.suppress(OSError):
                 os.kill(process.pid, KILL)
@@ -310,13 +354,14 @@ class ProcessRegistry:
             self._on_exit(TaskExited(process.name, -KILL, 0.0), HELPER_EXITED)
 
     async def kill_all(self) -> None:
-        """Close the helper session, which kills all processes."""
-        helper, self._helper = self._helper, None
-        if helper is not None:
-            await self.run_in_thread(helper.close)
-            self._agent.untrack(helper.pid)
+        """Detach the allocation and close the helper session, which kills all processes."""
+        helper, allocation, self._helper, self.allocation = self._helper, self.allocation, None, None
+        if helper is not None and allocation is not None:
+            # The user's transfers can occupy all threads of `run_in_thread`.
+            await asyncio.to_thread(helper.close)
+            allocation.untrack(helper.pid)
         self.processes.clear()
-        self._warm, self.suspended = None, False
+        self._warm, self.suspended, self._throttled = None, False, False
 
     async def close(self) -> None:
         """Kill all processes and cancel background work."""

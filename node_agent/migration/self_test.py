@@ -19,7 +19,8 @@ from pathlib import Path
 from computemesh import config
 from computemesh.node_agent.executors.process.channel import OUTBOX_FILE
 from computemesh.node_agent.migration import MigrationError
-from computemesh.node_agent.migration.container.mounts import DEFAULT_TASK_UID, ContainerConfig, configure_container
+from computemesh.node_agent.migration.container.environment import describe_own_environment
+from computemesh.node_agent.migration.container.mounts import ContainerConfig, configure_container
 from computemesh.node_agent.migration.criu.install import get_install_directory
 from computemesh.node_agent.migration.helper.client import HelperClient
 from computemesh.node_agent.migration.helper.protocol import HelperReady
@@ -51,6 +52,7 @@ class MigrationSupport:
 
     criu_version: str
     task_uid: int
+    """The user ID of the test process. Each mesh user has another ID in the same range."""
     dump_seconds: float
     restore_seconds: float
     gpu_support: str = ""
@@ -119,9 +121,15 @@ def _probe(sandbox: Sandbox) -> MigrationSupport:
         work = Path(directory, "work")
         for name in ("tasks", "worker"):
             (work / name).mkdir(parents=True)
-        command = (sys.executable, "-I", "-S", "-c", HEARTBEAT_SCRIPT)
         container = configure_container(
-            replace(sandbox, work=work), Path(directory, "container"), DEFAULT_TASK_UID, os.environ, True, command
+            replace(sandbox, work=work),
+            describe_own_environment(),
+            Path(directory),
+            sandbox.environment(os.environ),
+            cluster="self-test",
+            user="",
+            dedicated=True,
+            arguments=("-I", "-S", "-c", HEARTBEAT_SCRIPT),
         )
         ready: list[HelperReady] = []
         with closing(HelperClient(container, os.geteuid() == 0, on_ready=ready.append)) as helper:

@@ -8,32 +8,39 @@ The helper is the root process that runs CRIU for an agent. *Images* are the fil
 
 from __future__ import annotations
 
+import hashlib
+import json
 import os
 import re
 import shutil
 import stat
-import sys
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import cache
 from pathlib import Path
 
 from computemesh.node_agent.executors.process.channel import HOME_DIR, TMP_DIR, create_channel_files
 from computemesh.node_agent.migration import MigrationError
+from computemesh.node_agent.migration.container.environment import (
+    CREDENTIALS_DIRECTORY,
+    RELOCATIONS_VARIABLE,
+    RUNTIME_MOUNT,
+    TaskEnvironment,
+    is_within,
+    relocate,
+)
 from computemesh.node_agent.migration.helper.settings import agent_tasks_directory
 from computemesh.node_agent.platforms.linux import namespaces
 from computemesh.node_agent.platforms.linux.namespaces import MS_BIND, MS_NODEV, MS_NOSUID, MS_RDONLY, MS_REMOUNT, mount
 from computemesh.node_agent.platforms.processes import KILL
-from computemesh.sandbox.layers import ETC, SYSTEM, Sandbox, editable_directories, gpu_devices
+from computemesh.runtime.cluster import CREDENTIALS_VARIABLE
+from computemesh.sandbox.layers import ETC, SYSTEM, Sandbox, gpu_devices
 from computemesh.utils.errors import log_and_suppress
 
 TASK_MOUNT = "/task"
 """The task directory, which migrates with the process."""
 WORKER_MOUNT = "/worker"
 """The Dask worker's directory, which contains uploaded modules."""
-VENV_MOUNT = "/environment"
-"""The virtual environment, whose host path differs between nodes."""
 USR_SYMLINKS = ("/lib", "/lib32", "/lib64", "/libx32", "/bin", "/sbin")
 DEVICES = (("null", 3), ("zero", 5), ("full", 7), ("random", 8), ("urandom", 9))
 """Names and minor numbers of the kernel's memory devices, whose major number is 1."""
@@ -45,31 +52,26 @@ SYSTEM_BINDS = [path for path in SYSTEM if path not in ETC and not path.startswi
 """Host directories that are mounted in the container. Files in /etc are copied instead."""
 NETWORK_FILES = ("resolv.conf", "hosts")
 PATH_VARIABLES = ("PATH", "PYTHONPATH", "VIRTUAL_ENV", "LD_LIBRARY_PATH")
-INIT_COMMAND = (sys.executable, "-m", "computemesh.node_agent.migration.container.init", TASK_MOUNT)
+INIT_ARGUMENTS = ("-m", "computemesh.node_agent.migration.container.init", TASK_MOUNT)
 DEFAULT_TASK_UID = 65519
-"""Distributions do not assign this ID to an account."""
+"""Selects the first range of user IDs in `derive_task_uid`."""
+FIRST_DERIVED_UID, UID_RANGE_BYTES = 0x70000000, 3
+"""No account or container gets an ID from here up to 0x7FFDFFFF (https://systemd.io/UIDS-GIDS)."""
+CLUSTER_PATTERN = re.compile(r"[0-9A-Za-z][0-9A-Za-z._-]{0,127}")
 PROCESS_NAME_PATTERN = re.compile(r"m-[0-9a-f]{8}")
 LOG_FILE = "log"
 """Receives the output of file descriptors 1 and 2."""
 
 
-@cache
-def can_relocate_venv() -> bool:
-    """Return whether Python runs in a virtual environment that can be mounted at `VENV_MOUNT`.
+def derive_task_uid(base: int, user: str) -> int:
+    """Return the user ID for the migratable tasks of the mesh user `user`.
 
-    An environment inside a mounted source tree cannot, because CRIU restores one of two overlapping mounts as writable.
+    A restored process keeps its ID, so the ID must be the same on all nodes, unlike that of the worker. Each `base`
+    from `DEFAULT_TASK_UID` on has its own range, so an agent cannot name a user whose ID belongs to another account's
+    agent.
     """
-    return sys.prefix != sys.base_prefix and not any(_is_within(sys.prefix, path) for path in editable_directories())
-
-
-def to_container_path(path: str) -> str:
-    """Translate a host path. Only paths in the virtual environment change."""
-    relocated = _is_within(path, sys.prefix) and can_relocate_venv()
-    return VENV_MOUNT + path.removeprefix(sys.prefix) if relocated else path
-
-
-def _is_within(path: str, directory: str) -> bool:
-    return path == directory or path.startswith(f"{directory}/")
+    offset = int.from_bytes(hashlib.sha256(user.encode()).digest()[:UID_RANGE_BYTES], "big")
+    return FIRST_DERIVED_UID + ((base - DEFAULT_TASK_UID) << 8 * UID_RANGE_BYTES) + offset
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,12 +87,15 @@ class Bind:
 class ContainerConfig:
     """Settings for all containers of one worker. Sizes are in bytes."""
 
+    cluster: str
+    user: str
+    """Name of the mesh user who owns the cluster."""
     runtime_directory: str
     """Mount point of the helper's private tmpfs, which holds the root file system and the CRIU images."""
     tasks_directory: str
     """Parent of the task directories."""
     uid: int
-    """User and group ID of tasks."""
+    """User and group ID of tasks. The helper replaces it if the agent is not root."""
     worker_gid: int
     binds: tuple[Bind, ...]
     symlinks: tuple[tuple[str, str], ...]
@@ -110,25 +115,43 @@ class ContainerConfig:
 
 def configure_container(
     sandbox: Sandbox,
-    runtime_directory: Path,
-    uid: int,
-    agent_environment: Mapping[str, str],
+    environment: TaskEnvironment,
+    directory: Path,
+    variables: Mapping[str, str],
+    *,
+    cluster: str,
+    user: str,
     dedicated: bool,
-    command: tuple[str, ...],
     lower_priority: bool = True,
+    arguments: tuple[str, ...] = INIT_ARGUMENTS,
 ) -> ContainerConfig:
-    """Derive a container configuration from the worker's sandbox."""
+    """Derive a container configuration from the worker's sandbox.
+
+    Parameters
+    ----------
+    directory
+        A private directory of the allocation. Tasks see its `runtime_files` at `RUNTIME_MOUNT`.
+    variables
+        The worker's environment variables.
+    arguments
+        Arguments of the Python interpreter.
+    """
     limits = sandbox.limits
     return ContainerConfig(
-        runtime_directory=str(runtime_directory),
+        cluster=cluster,
+        user=user,
+        runtime_directory=str(directory / "container"),
         # `sandbox.root` means that the agent runs as root. `sandbox.work` is the host directory for the worker's files.
-        tasks_directory=str(sandbox.work / "tasks") if sandbox.root else agent_tasks_directory(str(runtime_directory)),
-        uid=uid,
+        tasks_directory=str(sandbox.work / "tasks") if sandbox.root else agent_tasks_directory(str(directory)),
+        uid=derive_task_uid(DEFAULT_TASK_UID, user),
         worker_gid=os.geteuid() if sandbox.user is None else sandbox.user,
-        binds=list_sandbox_binds(sandbox),
+        binds=(
+            *list_sandbox_binds(sandbox, environment.relocations),
+            Bind(str(runtime_files(directory)), RUNTIME_MOUNT),
+        ),
         symlinks=list_system_symlinks(),
-        environment=_build_environment(sandbox, agent_environment),
-        command=(to_container_path(command[0]), *command[1:]),
+        environment=_build_variables(variables, environment),
+        command=(environment.python, *arguments),
         shm_size=max(64 << 20, limits.memory // 2),
         max_image_size=limits.memory + (256 << 20),  # With a margin for the images that do not hold memory pages.
         max_open_files=limits.open_files,
@@ -140,27 +163,38 @@ def configure_container(
     )
 
 
-def _build_environment(sandbox: Sandbox, agent_environment: Mapping[str, str]) -> dict[str, str]:
-    variables = dict(sandbox.environment(agent_environment))
+def runtime_files(directory: Path) -> Path:
+    """Create and return the source of `RUNTIME_MOUNT`. Only the private `directory` keeps other users out of it."""
+    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+    files = directory / "runtime"
+    files.mkdir(exist_ok=True)
+    files.chmod(0o755)
+    return files
+
+
+def _build_variables(worker: Mapping[str, str], environment: TaskEnvironment) -> dict[str, str]:
+    variables = dict(worker)
     for name in variables.keys() & PATH_VARIABLES:
-        variables[name] = os.pathsep.join(map(to_container_path, variables[name].split(os.pathsep)))
-    return {**variables, "HOME": f"{TASK_MOUNT}/home", "TMPDIR": f"{TASK_MOUNT}/tmp"}  # noqa: S108
+        paths = variables[name].split(os.pathsep)
+        variables[name] = os.pathsep.join(relocate(path, environment.relocations) for path in paths)
+    if is_within(environment.python, RUNTIME_MOUNT):  # See `link_environment`.
+        variables["PATH"] = os.pathsep.join((str(Path(environment.python).parent), variables.get("PATH", os.defpath)))
+    return variables | {
+        "HOME": f"{TASK_MOUNT}/{HOME_DIR}",
+        "TMPDIR": f"{TASK_MOUNT}/{TMP_DIR}",
+        CREDENTIALS_VARIABLE: f"{RUNTIME_MOUNT}/{CREDENTIALS_DIRECTORY}",
+        RELOCATIONS_VARIABLE: json.dumps(dict(environment.relocations)),
+    }
 
 
-def get_worker_tasks_path(container: ContainerConfig | None, sandbox: Sandbox) -> str:
-    """Return the path of `tasks_directory` inside the worker's sandbox, or an empty string without a container."""
-    if container is None:
-        return ""
-    return sandbox.tasks if sandbox.root else container.tasks_directory
-
-
-def list_sandbox_binds(sandbox: Sandbox) -> tuple[Bind, ...]:
-    """Return the bind mounts that expose the same paths as `sandbox`, parents first."""
-    system = [path for path in sandbox.system if any(_is_within(path, top) for top in SYSTEM_BINDS)]
-    readable = [path for path in (*system, *sandbox.readable) if to_container_path(path) == path]
-    venv = (Bind(sys.prefix, VENV_MOUNT),) if to_container_path(sys.prefix) == VENV_MOUNT else ()
+def list_sandbox_binds(sandbox: Sandbox, relocations: Mapping[str, str] | None = None) -> tuple[Bind, ...]:
+    """Return the bind mounts that expose the same files as `sandbox`, parents first."""
+    relocations = relocations or {}
+    system = [path for path in sandbox.system if any(is_within(path, top) for top in SYSTEM_BINDS)]
+    readable = [path for path in (*system, *sandbox.readable) if relocate(path, relocations) == path]
     writable_by_path = dict.fromkeys(readable, False) | dict.fromkeys(sandbox.writable, True)
-    return (*select_binds(writable_by_path), *venv, Bind(sandbox.local_directory, WORKER_MOUNT))
+    relocated = (Bind(source, target) for source, target in relocations.items())
+    return (*select_binds(writable_by_path), *relocated, Bind(sandbox.local_directory, WORKER_MOUNT))
 
 
 def select_binds(writable_by_path: Mapping[str, bool]) -> tuple[Bind, ...]:
@@ -231,6 +265,7 @@ def build_root(container: ContainerConfig) -> None:
         if not link.exists():  # A bind mount may need a real directory here.
             link.symlink_to(target)
     _copy_etc(root)
+    _add_account(root, container.uid)
     _create_devices(runtime_directory / "dev")
     (runtime_directory / "images").mkdir(mode=0o700)
     mount(str(root), str(root), flags=MS_BIND)  # pivot_root(2) requires a mount point.
@@ -245,6 +280,14 @@ def _copy_etc(root: Path) -> None:
                 shutil.copytree(source, target, symlinks=True)
             elif source.exists() and source.stat().st_mode & stat.S_IROTH:
                 shutil.copy(source, target)
+
+
+def _add_account(root: Path, uid: int) -> None:
+    """Give tasks an entry in the copies of /etc/passwd and /etc/group, which many libraries look up."""
+    entries = {"passwd": f"{uid}:{uid}::{TASK_MOUNT}/{HOME_DIR}:/bin/sh", "group": f"{uid}:"}
+    for name, fields in entries.items():
+        with (root / "etc" / name).open("a", encoding="utf-8") as file:
+            file.write(f"computemesh:x:{fields}\n")
 
 
 def refresh_network(container: ContainerConfig) -> None:
@@ -311,6 +354,12 @@ def validate_name(name: str) -> None:
     """Raise `MigrationError` unless `name` is a process name, and therefore safe to use in a path."""
     if not PROCESS_NAME_PATTERN.fullmatch(name):
         raise MigrationError(f"invalid process name {name!r}")
+
+
+def validate_cluster(cluster: str) -> None:
+    """Raise `MigrationError` unless `cluster` is safe to use in a path and in the derivation of a key."""
+    if not CLUSTER_PATTERN.fullmatch(cluster):
+        raise MigrationError(f"invalid cluster ID {cluster!r}")
 
 
 def create_task_directory(container: ContainerConfig, name: str) -> Path:

@@ -33,7 +33,8 @@ from computemesh.node_agent.migration.helper.settings import (
 from computemesh.node_agent.platforms.linux import namespaces
 from computemesh.sandbox.layers import SYSTEM
 
-MAX_CONNECTIONS_PER_USER = 16
+MAX_CONNECTIONS_PER_USER = 64
+"""An agent has one connection for each allocation."""
 LOCK_TIMEOUT = 10.0
 """Seconds to wait for an agent's previous helper to release the task directory."""
 RESERVED_PATHS = (*SYSTEM, "/etc", "/proc", "/dev", "/run", "/tmp", "/var/tmp", str(TASKS_DIRECTORY), mounts.TASK_MOUNT)  # noqa: S108
@@ -80,7 +81,7 @@ def rejection_reason(uid: int, enabled_uids: Container[int], sandboxed: bool, co
     if sandboxed:
         return "sandboxed processes may not use the migration service"
     if uid != 0 and connections >= MAX_CONNECTIONS_PER_USER:
-        return f"user {uid} already has {connections} agents connected to the migration service"
+        return f"user {uid} already has {connections} connections to the migration service"
     return ""
 
 
@@ -105,6 +106,7 @@ def has_submounts(directory: str, mountinfo: str) -> bool:
 def restrict_container(requested: ContainerConfig, caller: Caller, task_uid: int) -> Iterator[ContainerConfig]:
     """Yield a version of `requested` that gives the caller no additional privileges.
 
+    `task_uid` selects the caller's range of user IDs (see `mounts.derive_task_uid`).
     Moves this process, which must be single-threaded, to a new mount namespace. Removes the task directory on exit.
 
     Raises
@@ -133,7 +135,7 @@ def restrict_container(requested: ContainerConfig, caller: Caller, task_uid: int
             requested,
             runtime_directory=str(CONTAINER_MOUNT_POINT),
             tasks_directory=str(tasks),
-            uid=task_uid,
+            uid=mounts.derive_task_uid(task_uid, requested.user),
             worker_gid=caller.gid,
             binds=tuple(sorted(binds, key=lambda bind: bind.target)),
             symlinks=mounts.list_system_symlinks(),

@@ -65,6 +65,7 @@ class HelperClient:
         self._on_ready, self._on_task_exit, self._on_close = on_ready, on_task_exit, on_close
         self.pid = 0
         """Process ID of the helper, or 0 until it is ready."""
+        self._ready_or_closed = threading.Event()
         self._socket = _connect()
         self._channel = Channel(SocketTransport(self._socket, accept_fds=True), HelperReady | TaskExited, _PEER)
         message = OpenSession(msgspec.Raw(msgspec.json.encode(container)))
@@ -76,6 +77,11 @@ class HelperClient:
             self._channel.notify(message)
         self._reader = threading.Thread(target=self._read_messages, name="migration-helper", daemon=True)
         self._reader.start()
+
+    def wait_until_ready(self) -> None:
+        """Wait until the session is open and its task directory exists."""
+        if not self._ready_or_closed.wait(REQUEST_TIMEOUT) or not self.pid:
+            self.is_alive("m-00000000")  # This raises the helper's reason for rejecting the session.
 
     def close(self) -> None:
         """End the session and wait until all task processes have exited."""
@@ -176,8 +182,10 @@ class HelperClient:
                     case HelperReady():
                         self.pid = message.pid
                         self._on_ready(message)
+                        self._ready_or_closed.set()
                     case TaskExited():
                         self._on_task_exit(message)
+        self._ready_or_closed.set()
         self._on_close()
 
 

@@ -157,6 +157,7 @@ def _serve_connection(channel: Channel, caller: Caller, connections: int, module
         return
 
     container, criu = msgspec.json.decode(message.container, type=ContainerConfig), runner.find_executable()
+    mounts.validate_cluster(container.cluster)
     privileged = caller.is_privileged(incoming.fd)
     close_fd(incoming.fd)
     with ExitStack() as stack:

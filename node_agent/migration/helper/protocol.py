@@ -27,6 +27,7 @@ class ReplaySnapshot(Message, frozen=True, tag="replay-snapshot"):
     The helper reads the stored records from the attached stream and writes the signed records back to it.
     """
 
+    cluster: str
     name: str
     """Name of the task process."""
     snapshot_id: str

@@ -77,7 +77,7 @@ _SIGNAL_OPERATIONS: dict[Operation, Callable[[int], object]] = {
 
 
 class HelperServer:
-    """Handles the requests of one session.
+    """Handles the requests of one session, which belongs to one cluster.
 
     Parameters
     ----------
@@ -179,6 +179,9 @@ class HelperServer:
                 self._channel.respond(incoming, result)
         close_fd(fd)
         self._request_slots.release()
+
+    def _derive_transfer_key(self, nonce: str, name: str) -> bytes:
+        return derive_transfer_key(self._key, nonce, self._container.cluster, name)
 
     # Process lifecycle
 
@@ -293,7 +296,7 @@ class HelperServer:
 
     def _send(self, name: str, nonce: str, post_copy: bool, fd: int | None) -> dict[str, object]:
         with ExitStack() as stack:
-            stream = SignedStream(stack.enter_context(_open_stream(fd)), derive_transfer_key(self._key, nonce, name))
+            stream = SignedStream(stack.enter_context(_open_stream(fd)), self._derive_transfer_key(nonce, name))
             relay_socket = page_socket = None
             if post_copy:
                 self._reserve_post_copy_slot(stack)
@@ -308,7 +311,8 @@ class HelperServer:
 
     def _snapshot(self, name: str, snapshot_id: str, fd: int | None) -> None:
         with _open_stream(fd) as stream, self._lock_images(name) as images:
-            signed = SnapshotStream(stream, derive_snapshot_key(self._key, store.validate_id(snapshot_id), name))
+            key = derive_snapshot_key(self._key, store.validate_id(snapshot_id), self._container.cluster, name)
+            signed = SnapshotStream(stream, key)
             archive.reserve_memory(images, self._read_manifest(name).memory)
             stream.send_message()  # The memory is reserved.
             stream.receive_message()  # The process may be suspended.
@@ -342,7 +346,7 @@ class HelperServer:
             raise MigrationError(f"cannot restore {name} before its compatibility check")
         manifest, nonce = self._checked.pop(name)
         with ExitStack() as stack:
-            stream = SignedStream(stack.enter_context(_open_stream(fd)), derive_transfer_key(self._key, nonce, name))
+            stream = SignedStream(stack.enter_context(_open_stream(fd)), self._derive_transfer_key(nonce, name))
             if post_copy:
                 self._reserve_post_copy_slot(stack)
             with self._lock_images(name) as images:
@@ -481,10 +485,12 @@ class HelperServer:
 
 def handle_replay(request: ReplaySnapshot, fd: int | None, key: str) -> None:
     """Copy a stored snapshot back to its stream, and sign it for the target only if its stored signature is valid."""
+    mounts.validate_cluster(request.cluster)
     mounts.validate_name(request.name)
-    stored_hmac = RecordHmac(derive_snapshot_key(key, store.validate_id(request.snapshot_id), request.name))
+    snapshot_id = store.validate_id(request.snapshot_id)
+    stored_hmac = RecordHmac(derive_snapshot_key(key, snapshot_id, request.cluster, request.name))
     with _open_stream(fd) as stream:
-        signed = SignedStream(stream, derive_transfer_key(key, request.nonce, request.name))
+        signed = SignedStream(stream, derive_transfer_key(key, request.nonce, request.cluster, request.name))
         store.replay(archive.iter_records(stream), signed, store.validate_id(request.transfer_id), stored_hmac)
 
 

@@ -18,7 +18,7 @@ INSTALL_DIRECTORY = Path("/usr/local/lib/computemesh-migration")
 RUNTIME_DIRECTORY = Path("/run/computemesh-migration")
 STATE_DIRECTORY = Path("/var/lib/computemesh")
 TASKS_DIRECTORY = STATE_DIRECTORY / "tasks"
-"""Holds the task directories of unprivileged agents, as ``UID/AGENT/tasks``."""
+"""Holds the task directories of unprivileged agents, as ``UID/ALLOCATION/tasks``."""
 # Each helper mounts over these two directories in its own mount namespace. Never remove them recursively, because a
 # user's files may be mounted there.
 CONTAINER_MOUNT_POINT = STATE_DIRECTORY / "container"
@@ -36,7 +36,7 @@ class ServiceSettings(msgspec.Struct, frozen=True):
     key: str
     """The HMAC key in hexadecimal. Nodes exchange tasks only if they have the same key."""
     task_uids: dict[int, int]
-    """Maps each unprivileged user who may use the service to the user ID of their tasks."""
+    """Maps each unprivileged user who may use the service to the `base` of `derive_task_uid` for their tasks."""
     installed_criu: bool = False
     """Whether CRIU was installed with the service, and is therefore removed with it."""
 
@@ -70,15 +70,9 @@ def user_directory(uid: int) -> Path:
     return TASKS_DIRECTORY / str(uid)
 
 
-def agent_tasks_directory(agent_path: str) -> str:
-    """Return the task directory of this user's agent. `agent_path` is any path that is unique to the agent."""
-    return str(user_directory(os.getuid()) / f"{zlib.crc32(agent_path.encode()):08x}" / "tasks")
-
-
-def find_user_directory() -> str:
-    """Return this user's `user_directory`, or an empty string if migration is not enabled for the user."""
-    directory = user_directory(os.getuid()) if hasattr(os, "getuid") else None
-    return str(directory) if directory is not None and directory.exists() else ""
+def agent_tasks_directory(allocation_path: str) -> str:
+    """Return the task directory for an allocation of this user's agent, given any path that is unique to it."""
+    return str(user_directory(os.getuid()) / f"{zlib.crc32(allocation_path.encode()):08x}" / "tasks")
 
 
 def find_unsafe_component(path: Path) -> Path | None:

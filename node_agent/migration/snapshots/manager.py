@@ -29,7 +29,7 @@ import msgspec
 from computemesh import config
 from computemesh.node_agent.migration import MigrationError
 from computemesh.node_agent.migration.container import mounts
-from computemesh.node_agent.migration.registry import AgentHooks, ManagedProcess, ProcessRegistry
+from computemesh.node_agent.migration.registry import AllocationHooks, ManagedProcess, ProcessRegistry
 from computemesh.node_agent.migration.snapshots import replication
 from computemesh.node_agent.migration.snapshots.store import SnapshotStore, validate_id
 from computemesh.node_agent.migration.snapshots.writer import BeginSnapshot, StoreFiles, StoreMemory
@@ -91,22 +91,22 @@ class WriterProcess:
 
 
 class SnapshotManager:
-    """Manages the snapshots in `directory`, which is cleared at startup. Call its methods on the event loop.
+    """Manages the snapshots of one cluster, in a subdirectory of `root`. Call its methods on the event loop.
 
+    All clusters share the quota of `root`.
     `connect` opens a stream to another agent and blocks. `send_status` reports to the driver.
     """
 
     def __init__(
         self,
-        directory: Path,
+        cluster: str,
+        root: Path,
         registry: ProcessRegistry,
-        agent: AgentHooks,
         connect: Callable[[str], RecordStream],
         send_status: Callable[[MigrationStatus], None],
     ) -> None:
-        self._directory, self._registry, self._agent = directory, registry, agent
+        self._cluster, self._root, self._directory, self._registry = cluster, root, root / cluster, registry
         self._connect, self._send_status = connect, send_status
-        shutil.rmtree(directory, ignore_errors=True)
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         """Serializes the operations on each process's snapshots."""
         self._stores: dict[str, SnapshotStore] = {}
@@ -123,12 +123,12 @@ class SnapshotManager:
             case StartMigration():
                 self._registry.create_task(self._restore(request))
             case PruneSnapshots(name=name, keep=keep):
-                for process_name in [name] if name else self._list_process_names():
+                for process_name in [name] if name else self.list_process_names():
                     self._registry.create_task(self._prune(process_name, keep))
 
     def report_inventory(self) -> None:
         """Report the stored snapshots after a reconnect, so that the scheduler can prune obsolete ones."""
-        for name in self._list_process_names():
+        for name in self.list_process_names():
             self._report("", "inventory", name=name)
 
     def cancel(self, name: str = "") -> None:
@@ -145,28 +145,30 @@ class SnapshotManager:
         if name in self._writers:
             self._writers[name].kill()
 
-    def close(self) -> None:
-        """Cancel all operations and delete all snapshots."""
-        self.cancel()
+    def delete_all(self) -> None:
+        """Delete all snapshots after `cancel`. Blocks."""
         shutil.rmtree(self._directory, ignore_errors=True)
 
     def _get_lock(self, name: str) -> asyncio.Lock:
         return self._locks.setdefault(name, asyncio.Lock())
 
-    def _list_process_names(self) -> list[str]:
+    def list_process_names(self) -> list[str]:
+        """Return the names of the processes that have snapshots."""
         with contextlib.suppress(OSError):
             return [path.name for path in self._directory.iterdir()]
         return []
 
     def _get_free_space(self) -> int:
         """Return the bytes available for new snapshots. Blocks."""
-        self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-        free = shutil.disk_usage(self._directory).free * MAX_FREE_DISK_FRACTION
-        remaining_quota = config.get_bytes("checkpoints.snapshot-quota") - directory_size(str(self._directory))
+        self._root.mkdir(mode=0o700, parents=True, exist_ok=True)
+        free = shutil.disk_usage(self._root).free * MAX_FREE_DISK_FRACTION
+        remaining_quota = config.get_bytes("checkpoints.snapshot-quota") - directory_size(str(self._root))
         return max(0, min(remaining_quota, int(free)))
 
     def _report(self, transfer_id: str, phase: str, text: str = "", /, **data: object) -> None:
-        self._send_status(MigrationStatus(transfer_id=transfer_id, phase=phase, text=text, data=data))
+        self._send_status(
+            MigrationStatus(cluster=self._cluster, transfer_id=transfer_id, phase=phase, text=text, data=data)
+        )
 
     def _report_failure(self, transfer_id: str, name: str, error: Exception) -> None:
         reason = str(error) or type(error).__name__
@@ -189,42 +191,47 @@ class SnapshotManager:
             self._report_failure(request.transfer_id, request.name, error)
 
     async def _take_snapshot(self, request: TakeSnapshot, store: SnapshotStore) -> dict[str, int | float]:
-        registry, container = self._registry, self._agent.get_container()
+        registry, allocation = self._registry, self._registry.allocation
         process = registry.processes.get(request.name)
-        if process is None or container is None or process.transfer_id:
+        if process is None or allocation is None or process.transfer_id:
             raise MigrationError("the process has exited or is migrating")
         async with process.image_lock:
             helper = registry.get_helper()
             inspection, manifest_fd = await registry.run_in_thread(helper.inspect, request.name)
             with protocol.closing_fd(manifest_fd):
                 try:
-                    if inspection.memory > (free := await registry.run_in_thread(self._agent.get_free_memory)):
+                    if inspection.memory > (free := await registry.run_in_thread(allocation.get_free_memory)):
                         required = inspection.memory >> 20
                         raise MigrationError(
                             f"a snapshot needs {required} MiB of memory, but {free >> 20} MiB are free"
                         )
                     quota = await registry.run_in_thread(self._get_free_space)
-                    manifest = await registry.run_in_thread(relay.read_manifest, manifest_fd)
+                    manifest = await registry.run_in_thread(relay.read_manifest, manifest_fd, allocation.list_packages)
                     if registry.suspended or process.transfer_id:
                         raise MigrationError(NODE_IN_USE if registry.suspended else "the process is migrating")
                     process.needs_gpu_restore = inspection.uses_gpu
                     writer = WriterProcess(partial(helper.snapshot, request.name, request.transfer_id))
-                    encoded = msgspec.json.encode(manifest).decode()
+                    encoded, dedicated = msgspec.json.encode(manifest).decode(), allocation.container.dedicated
                     begin = BeginSnapshot(
-                        request.transfer_id, str(store.directory), writer.stream_fd, quota, container.dedicated, encoded
+                        request.transfer_id, str(store.directory), writer.stream_fd, quota, dedicated, encoded
                     )
-                    return await self._run_writer(writer, begin, process, store)
+                    return await self._run_writer(writer, begin, process, store, allocation)
                 finally:
                     with log_and_suppress(MigrationError):
                         await registry.run_in_thread(helper.release, request.name)
 
     async def _run_writer(
-        self, writer: WriterProcess, begin: BeginSnapshot, process: ManagedProcess, store: SnapshotStore
+        self,
+        writer: WriterProcess,
+        begin: BeginSnapshot,
+        process: ManagedProcess,
+        store: SnapshotStore,
+        allocation: AllocationHooks,
     ) -> dict[str, int | float]:
         registry = self._registry
         self._writers[process.name] = writer
-        self._agent.track(writer.pid)
-        self._agent.apply_limits(writer.pid)
+        allocation.track(writer.pid)
+        allocation.apply_limits(writer.pid)
         complete = False
         try:
             await registry.run_in_thread(writer.request, begin)
@@ -234,7 +241,7 @@ class SnapshotManager:
         finally:
             del self._writers[process.name]
             await registry.run_in_thread(writer.close)
-            self._agent.untrack(writer.pid)
+            allocation.untrack(writer.pid)
             if not complete:
                 await registry.run_in_thread(store.trim)
         return {**statistics, "downtime": downtime}
@@ -259,7 +266,7 @@ class SnapshotManager:
         stream = await run_in_thread(self._connect, request.destination)
         self._transfers[stream] = request.name
         try:
-            offer = TransferOffer(request.name, request.transfer_id)
+            offer = TransferOffer(self._cluster, request.name, request.transfer_id)
             await run_in_thread(replication.send_replica, stream, offer, store, request.transfer_id)
         finally:
             del self._transfers[stream]
@@ -301,7 +308,7 @@ class SnapshotManager:
                 store, snapshot_id = await run_in_thread(_find_intact_snapshot, directory, request.snapshots)
                 stream = await run_in_thread(self._connect, request.destination)
                 try:
-                    offer = TransferOffer(request.name, request.transfer_id)
+                    offer = TransferOffer(self._cluster, request.name, request.transfer_id)
                     await run_in_thread(replication.send_for_restore, stream, offer, store, snapshot_id)
                 finally:
                     stream.close()

@@ -97,7 +97,9 @@ def receive_replica(stream: RecordStream, directory: Path, snapshot_id: str, quo
 def send_for_restore(stream: RecordStream, offer: TransferOffer, store: SnapshotStore, snapshot_id: str) -> None:
     """Send a snapshot as an ordinary migration. The restored process stays suspended until a worker adopts it."""
     manifest = msgspec.json.decode((store.directory / snapshot_id / MANIFEST).read_bytes(), type=Manifest)
-    request = ReplaySnapshot(offer.name, snapshot_id, offer.transfer_id, protocol.send_offer(stream, offer, manifest))
+    request = ReplaySnapshot(
+        offer.cluster, offer.name, snapshot_id, offer.transfer_id, protocol.send_offer(stream, offer, manifest)
+    )
     relay.replay(stream, request, _read_records(store, snapshot_id))
     stream.receive_message()  # The target has restored the process.
     protocol.hand_off(stream, {"bytes": stream.bytes_sent, "snapshot_id": snapshot_id})

@@ -2,6 +2,7 @@
 
 CRIU restores images as root, so an agent that could modify them could become root. The source's helper therefore signs
 each transfer with an HMAC. The target's helper chooses a nonce for the key, which prevents replays.
+The key also depends on the cluster, so a helper never restores the process of another cluster.
 
 A stored snapshot has no target yet and uses a separate key. To restore it, a helper verifies that signature and signs
 the records again for the target (see `snapshots.store.replay`).
@@ -24,14 +25,18 @@ DIGEST_SIZE = 32
 INVALID_SIGNATURE = "invalid transfer signature. Both nodes need the same migration key (see `mesh doctor --help`)"
 
 
-def derive_transfer_key(secret: str, nonce: str, name: str) -> bytes:
-    """Derive the key for one transfer of process `name` from the nodes' shared secret."""
-    return hmac.digest(bytes.fromhex(secret), f"{nonce} {name}".encode(), ALGORITHM)
+def derive_transfer_key(secret: str, nonce: str, cluster: str, name: str) -> bytes:
+    """Derive the key for one transfer of a cluster's process `name` from the nodes' shared secret.
+
+    `cluster` and `name` must be validated. They then contain no spaces, so no nonce can imitate them.
+    """
+    return hmac.digest(bytes.fromhex(secret), f"{nonce} {cluster} {name}".encode(), ALGORITHM)
 
 
-def derive_snapshot_key(secret: str, snapshot_id: str, name: str) -> bytes:
+def derive_snapshot_key(secret: str, snapshot_id: str, cluster: str, name: str) -> bytes:
     """Derive the key for a stored snapshot. No choice of nonce makes a transfer key equal to it."""
-    return derive_transfer_key(hmac.digest(bytes.fromhex(secret), b"images", ALGORITHM).hex(), snapshot_id, name)
+    snapshot_secret = hmac.digest(bytes.fromhex(secret), b"images", ALGORITHM).hex()
+    return derive_transfer_key(snapshot_secret, snapshot_id, cluster, name)
 
 
 class RecordHmac:

@@ -53,6 +53,7 @@ DISK_MARGIN = 64 << 20
 class TransferOffer:
     """The first message of a transfer, which identifies the process."""
 
+    cluster: str
     name: str
     transfer_id: str
     post_copy: bool = False
@@ -72,7 +73,9 @@ def closing_fd(fd: int) -> Iterator[int]:
 
 def send_offer(stream: RecordStream, offer: TransferOffer, manifest: Manifest) -> str:
     """Offer a process and return the target's nonce, or raise `TransferRejectedError`."""
-    stream.send_message(name=offer.name, transfer_id=offer.transfer_id, post_copy=offer.post_copy)
+    stream.send_message(
+        cluster=offer.cluster, name=offer.name, transfer_id=offer.transfer_id, post_copy=offer.post_copy
+    )
     stream.send_message(manifest=msgspec.to_builtins(manifest))
     return str(stream.receive_message()["nonce"])
 
@@ -136,7 +139,8 @@ def hand_off_post_copy(stream: RecordStream, statistics: dict[str, object], page
 def receive_offer(stream: RecordStream) -> TransferOffer:
     """Read and validate the first message of a connection."""
     message = stream.receive_unchecked(MAX_OFFER_SIZE)
-    offer = TransferOffer(str(message.get("name")), str(message.get("transfer_id")), message.get("post_copy") is True)
+    cluster, name, transfer_id = (str(message.get(field)) for field in ("cluster", "name", "transfer_id"))
+    offer = TransferOffer(cluster, name, transfer_id, message.get("post_copy") is True)
     validate_name(offer.name)
     return offer
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import socket
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
@@ -33,16 +33,16 @@ HelperCall = Callable[[int], T]
 """A blocking helper request that reads from or writes to the given socket descriptor."""
 
 
-def read_manifest(manifest_fd: int) -> Manifest:
+def read_manifest(manifest_fd: int, list_packages: Callable[[], Mapping[str, str]]) -> Manifest:
     """Read a manifest from the helper and add the Python packages, which the helper cannot see."""
     with open(manifest_fd, "rb", closefd=False) as file:
         manifest = msgspec.json.decode(file.read(), type=Manifest)
-    return replace(manifest, packages=compatibility.list_packages())
+    return replace(manifest, packages=dict(list_packages()))
 
 
-def write_manifest(manifest_fd: int, manifest: Manifest) -> None:
+def write_manifest(manifest_fd: int, manifest: Manifest, list_packages: Callable[[], Mapping[str, str]]) -> None:
     """Pass a manifest to the helper, or raise `MigrationError` if its Python packages do not match."""
-    if reason := compatibility.find_package_mismatch(manifest.packages, compatibility.list_packages()):
+    if reason := compatibility.find_package_mismatch(manifest.packages, list_packages()):
         raise MigrationError(reason)
     with open(manifest_fd, "wb", closefd=False) as file:
         file.write(msgspec.json.encode(replace(manifest, packages={})))

@@ -1,0 +1,20 @@
+"""Store a cluster's credentials. Unlike `dask_tls`, this module does not import `distributed`."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+from computemesh.models.clusters import ClusterCredentials
+from computemesh.security.credentials import write_private
+
+AUTHORITY_FILE, CERTIFICATE_FILE, METADATA_FILE = "ca.crt", "own.pem", "cluster.json"
+
+
+def save_cluster_credentials(directory: Path, credentials: ClusterCredentials) -> None:
+    """Store credentials for `ClusterSecurity`. Existing instances use the new certificate for later connections."""
+    write_private(directory / AUTHORITY_FILE, credentials.authority.encode())
+    # One file, so that a renewal replaces the key and the certificate atomically.
+    write_private(directory / CERTIFICATE_FILE, (credentials.key + credentials.certificate).encode())
+    metadata = {"cluster": credentials.cluster, "scheduler": credentials.scheduler}
+    write_private(directory / METADATA_FILE, json.dumps(metadata).encode())
