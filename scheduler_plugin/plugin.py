@@ -17,6 +17,7 @@ from distributed.scheduler import TaskStateState
 from tornado.ioloop import PeriodicCallback
 
 from computemesh import config
+from computemesh.exceptions import ComputeMeshError
 from computemesh.models import usage
 from computemesh.models.node import Node
 from computemesh.placement.filters import EligibilityLimits
@@ -28,6 +29,7 @@ from computemesh.scheduler_plugin.diagnostics.job_progress import JobTracker
 from computemesh.scheduler_plugin.hooks import Hook
 from computemesh.scheduler_plugin.placement.speed_model import MIN_OBSERVED_RUNTIME, SpeedModel
 from computemesh.scheduler_plugin.subsystems import (
+    AllocationSubsystem,
     DiagnosticsSubsystem,
     LifecycleSubsystem,
     PlacementSubsystem,
@@ -102,6 +104,10 @@ class MeshPlugin(SchedulerPlugin):
         check_compatibility(scheduler)
         previous = scheduler.plugins.get(self.name)
         if isinstance(previous, MeshPlugin) and previous is not self:
+            if previous.recovery.attribution.has_driver:
+                raise ComputeMeshError(
+                    "This cluster runs on a mesh and already has a MeshPlugin. Omit the registration."
+                )
             self._initial_nodes = self._initial_nodes or tuple(previous.registry.nodes.values())
             scheduler.remove_plugin(self.name)
         self._scheduler = scheduler
@@ -131,7 +137,10 @@ class MeshPlugin(SchedulerPlugin):
         self.placement = PlacementSubsystem(context, self._random)
         self.recovery = RecoverySubsystem(context, self.placement, self.jobs)
         self.lifecycle = LifecycleSubsystem(context, self.placement, self.recovery)
-        self.diagnostics = DiagnosticsSubsystem(context, self.placement, self.recovery, self.lifecycle, self.jobs)
+        self.allocation = AllocationSubsystem(context, self.placement, self.recovery, self.lifecycle)
+        self.diagnostics = DiagnosticsSubsystem(
+            context, self.placement, self.recovery, self.lifecycle, self.allocation, self.jobs
+        )
 
     def _connect_listeners(self) -> None:
         recovery, lifecycle, duplicates = self.recovery, self.lifecycle, self.recovery.duplicates
@@ -192,11 +201,21 @@ class MeshPlugin(SchedulerPlugin):
         # Scheduled first, so that replicas and migrations get free slots before queued tasks do.
         self.recovery.speculation.replenish_soon()
         self.placement.on_workers_changed(workers)
+        self.allocation.reporter.on_slots_changed()
 
     def _tick(self) -> None:
         self.placement.tick()
         self.recovery.tick()
         self.lifecycle.tick()
+        self.allocation.reporter.check_soon()  # Dask has no hook for changes such as a seceded task or a new dataset.
+
+    def add_client(self, scheduler: Scheduler, client: str) -> None:
+        """Report the new number of clients."""
+        self.allocation.reporter.check_soon()
+
+    def remove_client(self, scheduler: Scheduler, client: str) -> None:
+        """Report the new number of clients."""
+        self.allocation.reporter.check_soon()
 
     def add_worker(self, scheduler: Scheduler, worker: str) -> None:
         """Register a new worker, and reattach any tasks that it still runs."""
@@ -231,6 +250,15 @@ class MeshPlugin(SchedulerPlugin):
         if self._scheduler is None:
             return
         placement, recovery, migration = self.placement, self.recovery, self.lifecycle.migration
+        demand, reporter = self.allocation.demand, self.allocation.reporter
+        if not reporter.check_pending:
+            reporter.check_soon()
+        if finish in ("processing", "no-worker"):
+            ts = self._scheduler.tasks[key]
+            if ts.worker_restrictions or ts.host_restrictions or key in placement.constraints.by_key:
+                demand.add(ts)
+        elif demand.groups:
+            demand.remove(key)
         if finish == "processing":
             if self.registry.has_nodes:
                 placement.observer.record_placement(key)

@@ -14,6 +14,8 @@ from random import Random
 from dask.typing import Key
 
 from computemesh import config
+from computemesh.scheduler_plugin.allocation.demand import DemandTracker
+from computemesh.scheduler_plugin.allocation.reporter import DemandReporter
 from computemesh.scheduler_plugin.compat.adapter import SchedulerAdapter
 from computemesh.scheduler_plugin.compat.shuffle import ShuffleAdapter
 from computemesh.scheduler_plugin.compat.stealing import StealingAdapter
@@ -48,6 +50,7 @@ from computemesh.scheduler_plugin.workers.external import HeartbeatReader
 from computemesh.scheduler_plugin.workers.preemption import PreemptionHandler
 from computemesh.scheduler_plugin.workers.reconnect import TaskReattachment
 from computemesh.scheduler_plugin.workers.registry import WorkerInfo, WorkerRegistry
+from computemesh.scheduler_plugin.workers.restart import WorkerRestarter
 
 
 @dataclass(frozen=True)
@@ -76,6 +79,7 @@ class PlacementSubsystem:
 
         # Registered first, so that it runs after Dask's own slot accounting is restored.
         adapter.on_close(self._restore_hidden_slots)
+        adapter.on_close(registry.restore_threads)
         adapter.override_placement(self.policy, self.slots.check_idle_saturated, self.queue.bulk_schedule)
         self.stealing = StealingAdapter(adapter)
         self.stealing.override(
@@ -90,15 +94,18 @@ class PlacementSubsystem:
             )
         )
         shuffle = scheduler.extensions.get("shuffle")
-        self.shuffle = None if shuffle is None else ShuffleAdapter(adapter, shuffle, lambda: registry.has_nodes)
+        self.shuffle = None if shuffle is None else ShuffleAdapter(adapter, shuffle, self.policy.get_shuffle_workers)
+        self._balance_soon = adapter.defer(self.stealing.balance)
 
     def on_workers_changed(self, workers: list[WorkerInfo]) -> None:
         """Retry queued tasks."""
-        if self.slots.update_reserved(workers):
+        if grown := self.slots.update(workers):
             self.queue.start_unconstrained_soon()
         self.queue.report_unschedulable()
         self.queue.start_waiting_soon()
         self.fill_slots_soon()
+        if grown:
+            self._balance_soon()
 
     def on_worker_removed(self, info: WorkerInfo) -> None:
         """Forget the worker's free slots."""
@@ -148,7 +155,7 @@ class RecoverySubsystem:
         self.checkpoints = CheckpointTracker(
             adapter, registry, policy.sample_workers, self._get_resumable_duplicates, report, self.record_resume
         )
-        self.replicator = ResultReplicator(adapter, registry, constraints, policy, ReplicationConfig.from_config())
+        self.replicator = ResultReplicator(adapter, registry, policy, ReplicationConfig.from_config())
 
         replicas = ReplicaPlacement(scheduler, registry, self.duplicates, self.replicator)
         adapter.override_replica_placement(replicas.find_recipient, replicas.find_dropper)
@@ -222,6 +229,8 @@ class LifecycleSubsystem:
             recovery.record_resume,
         )
 
+        self.restarter = WorkerRestarter(adapter, registry)
+
         adapter.override_rebalance(self.eligibility.rebalance)
         placement.queue.start_waiting_soon.connect(self.drainer.retry_moves)
         self.migration.task_moved.connect(placement.observer.record_placement)
@@ -238,17 +247,18 @@ class LifecycleSubsystem:
         """Apply the new state of each node to its worker."""
         self.eligibility.apply(workers)
         self.preemption.remove_evicted(workers)
-        self.drainer.enforce_allowlists(workers)
+        self.drainer.enforce_restrictions(workers)
 
     def on_worker_removed(self, info: WorkerInfo) -> None:
         """Complete a drain that waits for the worker, and forget its samples."""
-        self.drainer.notify()
+        self.drainer.forget(info)
         self.heartbeats.forget(info)
 
     def tick(self) -> None:
         """Apply new samples, and check the timeouts of workers and migrations."""
         self.heartbeats.flush()
         self.preemption.check_heartbeats()
+        self.drainer.move_stranded()
         self.reattachment.reconcile()
         self.migration.reconcile()
 
@@ -256,6 +266,39 @@ class LifecycleSubsystem:
         # An unresponsive worker would not answer steal requests, so its tasks are duplicated instead.
         if not self._speculation.duplicate_if_unresponsive(info):
             self.drainer.move_queued(info)
+
+
+class AllocationSubsystem:
+    """Tells the driver which slots and workers the cluster needs."""
+
+    def __init__(
+        self,
+        context: PluginContext,
+        placement: PlacementSubsystem,
+        recovery: RecoverySubsystem,
+        lifecycle: LifecycleSubsystem,
+    ) -> None:
+        self._adapter, self._registry = context.adapter, context.registry
+        self._recovery, self._snapshots = recovery, lifecycle.migration.snapshots
+        self.demand = DemandTracker(context.adapter.scheduler, context.registry, placement.constraints)
+        self.reporter = DemandReporter(context.adapter, context.registry, self.demand)
+
+        self.demand.attempt_sources = recovery.speculation.iter_requests, lifecycle.migration.iter_requests
+        self.demand.get_attempt_workers = recovery.duplicates.get_run_ids
+        self.demand.needs_second_worker = self._needs_second_worker
+        self.demand.get_storage_nodes = self._get_storage_nodes
+        lifecycle.migration.target_requested.connect(self.reporter.check_soon)
+
+    def _needs_second_worker(self) -> bool:
+        saves_state = bool(self._recovery.checkpoints.by_key or self._snapshots.by_key)
+        return (saves_state and self._adapter.has_processing_tasks()) or self._recovery.replicator.has_unmet_requests()
+
+    def _get_storage_nodes(self) -> set[str]:
+        addresses, workers = self._recovery.checkpoints.get_holders(), self._registry.workers
+        shuffle = self._adapter.scheduler.extensions.get("shuffle")
+        for run in shuffle.active_shuffles.values() if shuffle is not None else ():
+            addresses |= run.participating_workers
+        return self._snapshots.get_holders() | {workers[address].name for address in addresses if address in workers}
 
 
 class DiagnosticsSubsystem:
@@ -267,12 +310,20 @@ class DiagnosticsSubsystem:
         placement: PlacementSubsystem,
         recovery: RecoverySubsystem,
         lifecycle: LifecycleSubsystem,
+        allocation: AllocationSubsystem,
         jobs: JobTracker,
     ) -> None:
         adapter, registry = context.adapter, context.registry
         scheduler, placements = adapter.scheduler, placement.history
         attempts, duplicates, failures = recovery.history, recovery.duplicates, recovery.failures
-        self.queries = SchedulerQueries(adapter, registry, placement.constraints, placements, failures)
+        self.queries = SchedulerQueries(
+            adapter,
+            registry,
+            placement.constraints,
+            placements,
+            failures,
+            lambda: allocation.reporter.notice.waiting_reason,
+        )
         self.records = TaskRecords(adapter, self.queries, placements, attempts, failures, duplicates)
         self.running = RunningTasks(
             scheduler, registry, lifecycle.migration, recovery.speculation, self.queries.signal_tasks

@@ -64,6 +64,8 @@ class OriginalMethods:
         self.bulk_schedule = scheduler.bulk_schedule_unrunnable_after_adding_worker
         self.handle_task_finished = scheduler.stream_handlers["task-finished"]
         self.rebalance = scheduler.handlers["rebalance"]
+        self.identity = scheduler.handlers["identity"]
+        self.restart_workers = scheduler.handlers["restart_workers"]
 
 
 @dataclass(slots=True)
@@ -150,6 +152,14 @@ class SchedulerAdapter:
     ) -> None:
         """Replace the handler of `Client.rebalance`."""
         self.patches.patch_handler(self.scheduler.handlers, "rebalance", rebalance)
+
+    def override_restart(
+        self, restart_workers: Callable[..., Awaitable[object]], identity: Callable[[int], object]
+    ) -> None:
+        """Replace `Scheduler.restart_workers`, and the handler from which clients learn about nannies."""
+        self.patches.patch_method(self.scheduler, "restart_workers", restart_workers)
+        self.patches.patch_handler(self.scheduler.handlers, "restart_workers", restart_workers)
+        self.patches.patch_handler(self.scheduler.handlers, "identity", identity)
 
     def override_replica_placement(self, find_recipient: ReplicaOverride, find_dropper: ReplicaOverride) -> None:
         """Replace the choices of the active memory manager, if the scheduler has one."""

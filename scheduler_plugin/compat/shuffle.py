@@ -13,9 +13,10 @@ The adapter also restarts a shuffle after two races that would otherwise fail it
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 
 from dask.typing import Key
+from distributed.scheduler import WorkerState
 from distributed.shuffle import ShuffleSchedulerPlugin
 from distributed.shuffle._core import ShuffleId, ShuffleSpec, barrier_key, id_from_key
 from distributed.shuffle._exceptions import ShuffleClosedError
@@ -24,12 +25,15 @@ from computemesh.scheduler_plugin.compat.adapter import SchedulerAdapter
 
 
 class ShuffleAdapter:
-    """Patches the shuffle extension. Partition assignment is unchanged while `is_active` returns False."""
+    """Patches the shuffle extension. Partition assignment is unchanged while `get_workers` returns none."""
 
     def __init__(
-        self, adapter: SchedulerAdapter, extension: ShuffleSchedulerPlugin, is_active: Callable[[], bool]
+        self,
+        adapter: SchedulerAdapter,
+        extension: ShuffleSchedulerPlugin,
+        get_workers: Callable[[], Collection[WorkerState]],
     ) -> None:
-        self._scheduler, self._extension, self._is_active = adapter.scheduler, extension, is_active
+        self._scheduler, self._extension, self._get_workers = adapter.scheduler, extension, get_workers
         self._original_worker_for = extension._calculate_worker_for
         self._original_barrier = adapter.scheduler.handlers["shuffle_barrier"]
         self._released: list[ShuffleId] = []
@@ -46,10 +50,10 @@ class ShuffleAdapter:
     def _calculate_worker_for(self, spec: ShuffleSpec[object]) -> dict[object, str]:
         scheduler = self._scheduler
         barrier = scheduler.tasks[barrier_key(spec.id)]
-        if not self._is_active() or barrier.worker_restrictions or not scheduler.running:
+        if barrier.worker_restrictions or not (workers := self._get_workers()):
             return self._original_worker_for(spec)
         # Dask takes the candidates from the restrictions of the barrier task.
-        barrier.worker_restrictions = {ws.address for ws in scheduler.running}
+        barrier.worker_restrictions = {ws.address for ws in workers}
         try:
             return self._original_worker_for(spec)
         finally:

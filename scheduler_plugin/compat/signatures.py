@@ -39,6 +39,7 @@ SIGNATURES: dict[type, dict[str, str]] = {
         "rebalance": "self, keys, workers, stimulus_id",
         "remove_plugin": "self, name",
         "remove_worker": "self, address, stimulus_id, expected, close",
+        "restart_workers": "self, workers, client, timeout, wait_for_workers, on_error, stimulus_id",
         "stimulus_queue_slots_maybe_opened": "self, stimulus_id",
         "unregister_scheduler_plugin": "self, name",
         "valid_workers": "self, ts",

@@ -49,6 +49,11 @@ class StealingAdapter:
             self._extension = self._create_extension()
         return self._extension.move_task_request(ts, victim, thief) != "in-flight"
 
+    def balance(self) -> None:
+        """Let idle workers steal tasks now instead of at the next interval, unless stealing is disabled."""
+        if self._extension is not None and "stealing" in self._scheduler.periodic_callbacks:
+            self._extension.balance()
+
     def is_in_flight(self, ts: TaskState) -> bool:
         """Return whether a steal request for the task awaits its response."""
         return self._extension is not None and ts in self._extension.in_flight

@@ -68,6 +68,18 @@ def release_slot(scheduler: Scheduler, ts: TaskState, ws: WorkerState) -> None:
         scheduler.check_idle_saturated(ws)
 
 
+def set_threads(scheduler: Scheduler, ws: WorkerState, threads: int) -> None:
+    """Change the number of threads that the scheduler assumes for a worker. The worker is not notified."""
+    added, ws.nthreads = threads - ws.nthreads, threads
+    scheduler.total_nthreads += added
+    scheduler.host_info[ws.host]["nthreads"] += added
+
+
+def restrict(ts: TaskState, workers: set[str], hosts: set[str]) -> None:
+    """Replace the worker addresses and the hosts to which a task is restricted."""
+    ts.worker_restrictions, ts.host_restrictions = workers or None, hosts or None
+
+
 def build_compute_message(scheduler: Scheduler, ts: TaskState) -> dict[str, Any]:
     """Return a ``compute-task`` message with a new run ID, for a duplicate attempt. The task keeps its run ID."""
     run_id = ts.run_id
@@ -97,7 +109,7 @@ def reschedule(scheduler: Scheduler, ts: TaskState, ws: WorkerState) -> None:
 
 
 def fail(scheduler: Scheduler, ts: TaskState, error: Exception) -> None:
-    """Fail a task in the ``waiting``, ``no-worker`` or ``processing`` state, together with its dependents."""
+    """Fail a task in the ``waiting``, ``queued``, ``no-worker`` or ``processing`` state, and its dependents."""
     exception, text = pickle.dumps(error), "\n".join([str(error), *getattr(error, "__notes__", ())])
     stimulus_id = f"mesh-fail-{time.time()}"
     if ts.state == "waiting":

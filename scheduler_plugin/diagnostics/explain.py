@@ -42,6 +42,8 @@ def format_requirement(requirement: Requirement) -> str:
         parts.append(f"{requirement.battery:.0f} % battery")
     if requirement.pool:
         parts.append(f"a node of pool {requirement.pool!r}")
+    if requirement.nodes:
+        parts.append(f"node {' or '.join(requirement.nodes[:5])}{' or others' if len(requirement.nodes) > 5 else ''}")
     if requirement.packages:
         parts.append(f"the packages {', '.join(requirement.packages)}")
     return ", ".join(parts) or "nothing"
@@ -53,6 +55,7 @@ def explain_unschedulable(requirement: Requirement, nodes: Iterable[Node]) -> st
     candidates = [(unmet_requirements(requirement, node), node) for node in nodes]
     if not candidates:
         return f"{prefix}; no node has reported its resources"
+    candidates = [(unmet or (node.rejection_reason or "does not allow the task",), node) for unmet, node in candidates]
     unmet, best = min(
         candidates,
         key=lambda pair: (len(pair[0]), _compute_shortfall(requirement, pair[1]), pair[1].name),
@@ -102,14 +105,16 @@ def explain_placement(
     requirement: Requirement,
     chosen: str,
     eligible: int,
+    unallocated: int,
     excluded: int,
     possible: bool,
     nodes: Iterable[Node],
 ) -> str:
     """Summarize where a task was placed or why it is waiting.
 
-    `chosen` is the assigned node, if any. `eligible` and `excluded` count nodes. `possible` is whether any node could
-    meet the requirement.
+    `chosen` is the assigned node, if any. `eligible` counts the nodes that can take the task now, `unallocated` those
+    that first need a worker or slots, and `excluded` the others. `possible` is whether any node could meet the
+    requirement.
     """
     if state == "unknown":
         return f"Unknown task {key!r}: it was never submitted, or its result was released"
@@ -123,6 +128,8 @@ def explain_placement(
         missing = explain_unschedulable(requirement, nodes)
         return f"{key} is unschedulable: it {missing}. It starts when such a node joins"
     if state in ("no-worker", "queued"):
+        if unallocated and not eligible:
+            return f"{key} is waiting for a slot: {format_count(unallocated, 'node')} can run it once allocated"
         if eligible:
             return f"{key} is queued: {format_count(eligible, 'node')} can run it"
         return f"{key} is waiting: no node can take it now, {format_count(excluded, 'node')} excluded"

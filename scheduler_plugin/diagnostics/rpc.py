@@ -8,17 +8,19 @@ from __future__ import annotations
 
 import ast
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from dask.typing import Key
 from dask.utils import key_split
+from distributed.scheduler import TaskState
 
-from computemesh.models.requirements import NO_REQUIREMENT
+from computemesh.models.node import Node
+from computemesh.models.requirements import NO_REQUIREMENT, Requirement
 from computemesh.models.task_options import DEFAULT_TASK_OPTIONS
 from computemesh.placement.scoring import NodeScore
 from computemesh.protocol.codec import to_builtins
-from computemesh.protocol.dask_extensions import SIGNAL_TASK_OP
+from computemesh.protocol.dask_extensions import MIGRATABLE_EXECUTOR, SIGNAL_TASK_OP
 from computemesh.scheduler_plugin.compat.adapter import SchedulerAdapter
 from computemesh.scheduler_plugin.diagnostics.dashboard import render_dask_metrics
 from computemesh.scheduler_plugin.diagnostics.explain import (
@@ -38,9 +40,12 @@ from computemesh.scheduler_plugin.placement.constraints import (
     ConstraintIndex,
 )
 from computemesh.scheduler_plugin.placement.queue import summarize_demand
+from computemesh.scheduler_plugin.placement.resources import compute_free_resources
 from computemesh.scheduler_plugin.recovery.checkpoints import describe_progress
 from computemesh.scheduler_plugin.workers.registry import WorkerInfo, WorkerRegistry
 
+NOT_ALLOCATED = "is not allocated to this cluster yet"
+"""The reason for a node that can run a task once the driver grants slots on it."""
 SIGNALS = ("interrupt", "kill")
 
 
@@ -54,9 +59,11 @@ class SchedulerQueries:
         constraints: ConstraintIndex,
         placements: PlacementHistory,
         failures: FailureLog,
+        get_waiting_reason: Callable[[], str],  # why the cluster has fewer slots than it needs
     ) -> None:
         self._scheduler, self._registry, self._constraints = adapter.scheduler, registry, constraints
         self._placements, self._failures = placements, failures
+        self._get_waiting_reason = get_waiting_reason
         self.before_signal: Hook[Key] = Hook()
         """Called for each task before a signal is sent to it."""
         adapter.add_handlers(
@@ -94,6 +101,8 @@ class SchedulerQueries:
         requirement = constraint.options.requirement if constraint is not None else None
         eligible, excluded, possible = self._classify_nodes(constraint)
         progress = describe_progress(ts)
+        unallocated = sum(row["reasons"] == [NOT_ALLOCATED] for row in excluded)
+        waiting_reason = self._get_waiting_reason() if ts is not None and possible and self._is_waiting(ts) else ""
         details = "; ".join(filter(None, (progress, self._failures.describe(key))))
         return {
             "key": str(key),
@@ -109,12 +118,20 @@ class SchedulerQueries:
                 requirement or NO_REQUIREMENT,
                 "" if state in ("no-worker", "queued", "waiting") else self._placements.get_node(key),
                 len(eligible),
-                len(excluded),
+                unallocated,
+                len(excluded) - unallocated,
                 possible,
                 self._registry.nodes.values(),
             )
-            + (f"; {details}" if details else ""),
+            + (f"; {details}" if details else "")
+            + (f". {waiting_reason}" if waiting_reason else ""),
         }
+
+    def _is_waiting(self, ts: TaskState) -> bool:
+        ws = ts.processing_on
+        if ws is None:
+            return ts.state in ("waiting", "queued", "no-worker")
+        return ts not in ws.executing and (len(ws.processing) > ws.nthreads or ws in self._registry.without_slots)
 
     def parse_key(self, key: Key) -> Key:
         """Convert a key from JSON or the command line to a Dask key, which can be a tuple."""
@@ -144,7 +161,9 @@ class SchedulerQueries:
             if violation := self._registry.check_allowlist(options, info.node):
                 reasons.append(violation)
                 capable = False
-            if (
+            if capable and not info.unschedulable_reasons and _needs_more_slots(info, requirement):
+                reasons = [NOT_ALLOCATED]
+            elif (
                 constraint is not None
                 and info.worker not in self._constraints.get_eligible_workers(constraint)
                 and capable
@@ -164,16 +183,42 @@ class SchedulerQueries:
                     "scores": score_to_dict(info.score),
                 }
                 eligible.append((-weighted_score, {**row, "penalty": round(info.penalty, 4)}))
-        with_worker = {info.name for info in self._registry.workers.values()}
-        excluded.extend(
-            {"node": name, "reasons": ["has no worker"]} for name in self._registry.nodes if name not in with_worker
-        )
+        for node in self._get_nodes_without_worker():
+            unschedulable = self._registry.get_unschedulable_reasons(node.name)
+            reasons, _ = get_exclusion_reasons(requirement, node, unschedulable, compute_free_resources(node.info))
+            if violation := self._registry.check_allowlist(options, node):
+                reasons.append(violation)
+            missing = "has no worker" if node.slots is None else NOT_ALLOCATED
+            excluded.append({"node": node.name, "reasons": reasons or [missing]})
+            possible = possible or self._registry.can_run(options, node)
         possible = possible or (constraint is not None and self._constraints.is_satisfiable(constraint))
         return [row for _, row in sorted(eligible, key=lambda pair: pair[0])], excluded, possible
 
+    def _get_nodes_without_worker(self) -> list[Node]:
+        with_worker = {info.name for info in self._registry.workers.values()}
+        return [node for name, node in self._registry.nodes.items() if name not in with_worker]
+
     def nodes(self) -> list[dict[str, Any]]:
-        """Return the score, capacity and reservations of each worker."""
-        return [self._describe_worker(info) for info in self._registry.workers.values()]
+        """Return the score, capacity and reservations of each worker, and of each node that could get a worker."""
+        unallocated = [node for node in self._get_nodes_without_worker() if node.slots is not None]
+        return [*map(self._describe_worker, self._registry.workers.values()), *map(self._describe_node, unallocated)]
+
+    def _describe_node(self, node: Node) -> dict[str, Any]:
+        return {
+            "node": node.name,
+            "address": "",
+            "status": "unallocated",
+            "known": True,
+            "unschedulable_reasons": list(self._registry.get_unschedulable_reasons(node.name)),
+            "score": {},
+            "penalty": 0.0,
+            "slowness": 1.0,
+            "threads": 0,
+            "processing": 0,
+            "executors": ["process", MIGRATABLE_EXECUTOR] if node.accepts_migrations else ["process"],
+            "free": to_builtins(compute_free_resources(node.info)),
+            "reservations": {},
+        }
 
     def _describe_worker(self, info: WorkerInfo) -> dict[str, Any]:
         ws = info.worker
@@ -245,6 +290,10 @@ class SchedulerQueries:
                 self._scheduler.worker_send(info.address, {"op": SIGNAL_TASK_OP, "key": key, "action": action})
                 sent.append(key)
         return sent
+
+
+def _needs_more_slots(info: WorkerInfo, requirement: Requirement) -> bool:
+    return not info.has_slots or info.worker.nthreads < min(info.max_threads, requirement.cpu)
 
 
 def _describe_placement(placement: PlacementRecord) -> dict[str, Any]:

@@ -11,8 +11,9 @@ import asyncio
 import secrets
 import time
 from collections import Counter, OrderedDict
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import islice
 from typing import Any
 
@@ -21,10 +22,11 @@ from distributed.scheduler import Scheduler, TaskState, WorkerState
 
 from computemesh import config
 from computemesh.exceptions import ComputeMeshError
-from computemesh.models.node import HarvestState, Health
+from computemesh.models.node import HarvestState, Health, Node
 from computemesh.protocol.base import Message
 from computemesh.protocol.dask_extensions import PROCESS_STARTED_OP
 from computemesh.protocol.scheduler import MigrationRequest, MigrationStatusRelay, ResolveMigrationRequest
+from computemesh.scheduler_plugin.allocation.demand import AttemptRequest
 from computemesh.scheduler_plugin.compat.adapter import SchedulerAdapter, WorkerRemoval
 from computemesh.scheduler_plugin.compat.task_state import get_worker
 from computemesh.scheduler_plugin.diagnostics.attempt_history import AttemptOutcome
@@ -59,6 +61,9 @@ ARRIVAL_TIMEOUT = 15.0
 """Seconds to wait after the source has sent everything or is lost. Both copies are frozen during this time."""
 ACK_TIMEOUT = 1.0
 """Seconds for a suspected node to acknowledge a migration. After that, the task can be duplicated instead."""
+ALLOCATION_TIMEOUT = 30.0
+"""Seconds that a requested migration waits for a slot on a node that is not allocated to the cluster."""
+ALLOCATION_POLL_INTERVAL = 0.05
 RETRY_DELAY = 10.0
 """Seconds before a failed migration is retried. The delay doubles with each failure."""
 MAX_RETRY_DELAY = 600.0
@@ -154,13 +159,29 @@ class TargetSelector:
             return f"has a worker that is {ws.status.name}"
         # Dask does not count the slots of duplicate attempts, or the additional slots of multi-core tasks.
         reserved, assigned = info.duplicate_slots + info.extra_slots, len(ws.processing) - len(ws.long_running)
-        if reserved + assigned >= ws.nthreads and not (urgent and reserved + _count_long_tasks(ws) < ws.nthreads):
+        slots = ws.nthreads if info.has_slots else 0
+        if reserved + assigned >= slots and not (urgent and reserved + _count_long_tasks(ws) < slots):
             return "has no free slot"
         if ts in ws.executing or ws.address in self._duplicates.by_key.get(ts.key, ()):
             return "already has an attempt of this task"
         if ws not in self._policy.get_candidates(ts):
             return "does not meet the task's requirements or lacks free capacity"
         return ""
+
+    def awaits_allocation(self, ts: TaskState, process: MigratableTask, node: str) -> bool:
+        """Return whether `node`, or any node if it is empty, can receive the task only after getting more slots."""
+        registry, source = self._registry, self._registry.workers[process.address]
+        workers = {info.name: info for info in registry.workers.values()}
+        options = self._policy.get_options(ts)
+        candidates = [
+            workers.get(name)
+            for name, other in registry.nodes.items()
+            if node in ("", name) and name != source.name and other.accepts_migrations and other.slots is not None
+            if registry.is_available(other) and registry.can_run(options, other)
+        ]
+        if any(info is not None and not self._check_target(ts, info, urgent=True) for info in candidates):
+            return False
+        return any(info is None or not info.has_slots or info.worker.nthreads < info.max_threads for info in candidates)
 
     def resolve_target(self, ts: TaskState, process: MigratableTask, source: WorkerInfo, node: str) -> WorkerInfo:
         """Return the worker of the node that a user requested, or the best worker if `node` is empty.
@@ -177,12 +198,16 @@ class TargetSelector:
             return best
         info = self._registry.get_by_name(node)
         if info is None:
-            raise ComputeMeshError(f"{node} has no worker. Run `mesh nodes` to list nodes.")
+            raise ComputeMeshError(f"{node} has no worker of this cluster. Run `mesh nodes` to list nodes.")
         if info is source:
             raise ComputeMeshError(f"{ts.key} is already running on {node}. Choose another node.")
         if reason := self._check_target(ts, info, urgent=True):
             raise ComputeMeshError(f"Cannot migrate {ts.key}: {node} {reason}.")
         return info
+
+
+def _accepts_migration(requested: str, node: Node) -> bool:
+    return node.accepts_migrations and requested in ("", node.name)
 
 
 def _count_long_tasks(ws: WorkerState) -> int:
@@ -247,12 +272,16 @@ class MigrationCoordinator:
         self._clock = clock
         self.task_moved: Hook[Key] = Hook()
         """Called when a running task has changed workers, which involves no Dask transition."""
+        self.target_requested: Hook[[]] = Hook()
+        """Called when `iter_requests` has a new item."""
         self.send_to_driver: Callable[[Message], None] | None = None
         """None if the scheduler has no driver."""
         self.driver_offline = False
         """While True, messages are queued for the next driver and no migration starts."""
         self.migratable: dict[Key, MigratableTask] = {}
         self.in_progress: dict[Key, ActiveMigration] = {}
+        self._awaiting_slots: list[tuple[TaskState, str]] = []
+        """Requested migrations that wait for a slot, with the requested node or an empty string."""
         self._resolutions: OrderedDict[tuple[str, str], bool] = OrderedDict()
         """Whether to resume a copy, by transfer ID and node. Used to repeat a decision that an agent missed."""
         self.snapshots = SnapshotCoordinator(
@@ -489,6 +518,15 @@ class MigrationCoordinator:
             for key, target, reason in self._rebalancer.propose(now):
                 self._start(key, target, reason)
 
+    def iter_requests(self) -> Iterator[AttemptRequest]:
+        """Yield the migrations that wait for a target."""
+        for ts, name in self._awaiting_slots:
+            yield AttemptRequest(ts, accepts=partial(_accepts_migration, name))
+        for key, process in self.migratable.items():
+            info = self._registry.workers.get(process.address)
+            if info is not None and key not in self.in_progress and self._get_eviction_reason(info):
+                yield AttemptRequest(self._scheduler.tasks[key], accepts=partial(_accepts_migration, ""))
+
     def _get_eviction_reason(self, info: WorkerInfo) -> str:
         # A node is in `forced_reasons` while the scheduler drains it.
         return get_eviction_reason(info.node, info.name in self._registry.forced_reasons, self._registry.limits)
@@ -541,6 +579,7 @@ class MigrationCoordinator:
         ComputeMeshError
             If the migration is impossible or fails. The task then continues on its node.
         """
+        await self._wait_for_slot(key, node)
         ts, process = self._scheduler.tasks.get(key), self.migratable.get(key)
         if ts is None or ts.state != "processing":
             raise ComputeMeshError(f"{key} is not running. Run `mesh task` to see its state.")
@@ -561,6 +600,21 @@ class MigrationCoordinator:
             raise ComputeMeshError(f"Migration failed, and {key} continues on {source.name}: {migration.error}")
         migrated = bool(migration.resumed_at)
         return {"key": str(key), "from": migration.source, "to": migration.target, "migrated": migrated}
+
+    async def _wait_for_slot(self, key: Key, node: str) -> None:
+        if key not in self.migratable or key in self.in_progress:
+            return
+        ts, deadline = self._scheduler.tasks[key], time.monotonic() + ALLOCATION_TIMEOUT
+        self._awaiting_slots.append((ts, node))
+        self.target_requested()
+        try:
+            while time.monotonic() < deadline:
+                process = self.migratable.get(key)
+                if process is None or not self._targets.awaits_allocation(ts, process, node):
+                    return
+                await asyncio.sleep(ALLOCATION_POLL_INTERVAL)
+        finally:
+            self._awaiting_slots.remove((ts, node))
 
     def cancel(self, key: Key) -> None:
         """Abort the transfer of a task, so that a signal reaches it on the source node."""

@@ -220,6 +220,10 @@ class SnapshotCoordinator:
             if restore.target is info:
                 self._fail(restore, f"{info.name} has left")
 
+    def get_holders(self) -> set[str]:
+        """Return the names of the nodes that store snapshots."""
+        return {node for task in self.by_key.values() for record in task.snapshots for node in record.holders}
+
     def reconcile(self) -> None:
         """Request the snapshots that are due, and check timeouts. Called every second."""
         now = self._clock()

@@ -157,15 +157,13 @@ class ConstraintIndex:
         ]
         if constraint.options.needs_migratable_process:
             # Migration support is only a preference.
-            eligible = [info for info in eligible if MIGRATABLE_EXECUTOR in info.executors] or eligible
+            eligible = [
+                info for info in eligible if MIGRATABLE_EXECUTOR in info.executors and info.has_slots
+            ] or eligible
         constraint.eligible = {info.worker for info in eligible}
-        constraint.free = {
-            info.worker for info in eligible if try_reserve(constraint.options.requirement, info.free) is not None
-        }
+        constraint.free = {info.worker for info in eligible if info.has_room(constraint.options.requirement)}
         constraint.satisfiable = bool(eligible) or any(
-            not unmet_requirements(constraint.options.requirement, node)
-            and not self._registry.check_allowlist(constraint.options, node)
-            for node in self._registry.nodes.values()
+            self._registry.can_run(constraint.options, node) for node in self._registry.nodes.values()
         )
         constraint.version = self._registry.version
 
@@ -214,7 +212,7 @@ class ConstraintIndex:
         worker = info.worker
         for constraint in self._classes.values():
             if constraint.version == self._registry.version and worker in constraint.eligible:
-                if try_reserve(constraint.options.requirement, info.free) is not None:
+                if info.has_room(constraint.options.requirement):
                     constraint.free.add(worker)
                 else:
                     constraint.free.discard(worker)

@@ -17,6 +17,7 @@ from typing import TypeVar
 
 from distributed.scheduler import TaskState, WorkerState
 
+from computemesh.models.task_options import DEFAULT_TASK_OPTIONS, TaskOptions
 from computemesh.scheduler_plugin.compat import task_state
 from computemesh.scheduler_plugin.compat.adapter import SchedulerAdapter
 from computemesh.scheduler_plugin.placement.constraints import ConstraintClass, ConstraintIndex
@@ -69,7 +70,7 @@ class PlacementPolicy:
         self.withheld: set[WorkerState] = set()
         """Workers whose free slots are hidden from Dask, because faster workers would finish sooner."""
         self.reserved: set[WorkerState] = set()
-        """Workers whose free slots are hidden from Dask, because only allowlisted tasks may use them."""
+        """Workers whose free slots are hidden from Dask, because unconstrained tasks must not use them."""
         self.candidate_count = 0
         """Number of workers compared in the last decision."""
 
@@ -77,10 +78,12 @@ class PlacementPolicy:
 
     def valid_workers(self, ts: TaskState) -> set[WorkerState] | None:
         """Return the workers that may run `ts` now. None means all running workers."""
+        if ts.worker_restrictions or ts.host_restrictions:
+            self._follow_nodes(ts)
         allowed: set[WorkerState] | None = self._original.valid_workers(ts)
         constraint = self._constraints.by_key.get(ts.key) if self._constraints.by_key else None
         if constraint is None:
-            if not self._registry.restricted:  # no node has a task allowlist
+            if not self._registry.restricted:  # every worker has slots and no allowlist
                 return allowed
             return self._exclude_restricted(self._scheduler.running if allowed is None else allowed)
         if not isinstance(constraint, ConstraintClass):  # a `BlockedTask`
@@ -91,6 +94,30 @@ class PlacementPolicy:
             return available
         # Loose restrictions relax the user's choice of workers, but never the task's requirements.
         return (available & allowed) or (available if ts.loose_restrictions else set())
+
+    def _follow_nodes(self, ts: TaskState) -> None:
+        """Restrict a task to the current workers of the nodes that it names, because workers start and stop on demand.
+
+        Dask takes the name of a node without a worker for a host, and keeps the address of a worker that has stopped.
+        """
+        registry, aliases = self._registry, self._scheduler.aliases
+        workers, hosts = ts.worker_restrictions or set(), ts.host_restrictions or set()
+        replacements = {
+            location: aliases[name]
+            for location in (*workers, *hosts)
+            if location not in self._workers
+            and (name := registry.node_names.get(location, location)) in aliases
+            and name in registry.nodes
+            and registry.nodes[name].slots is not None
+        }
+        if replacements:
+            current = (workers - replacements.keys()) | set(replacements.values())
+            task_state.restrict(ts, current, hosts - replacements.keys())
+
+    def get_shuffle_workers(self) -> set[WorkerState]:
+        """Return the workers that should receive the partitions of a shuffle, or none to let Dask choose."""
+        running: set[WorkerState] = self._scheduler.running
+        return (self._exclude_restricted(running) or running) if self._registry.has_nodes else set()
 
     def _exclude_restricted(self, workers: set[WorkerState]) -> set[WorkerState]:
         return workers - self._registry.restricted if self._registry.restricted else workers
@@ -108,6 +135,11 @@ class PlacementPolicy:
         if valid is None or (not valid and ts.loose_restrictions and ts.key not in self._constraints.by_key):
             return self._exclude_restricted(running)
         return valid
+
+    def get_options(self, ts: TaskState) -> TaskOptions:
+        """Return the options that affect the placement of `ts`."""
+        constraint = self._constraints.by_key.get(ts.key)
+        return constraint.options if isinstance(constraint, ConstraintClass) else DEFAULT_TASK_OPTIONS
 
     def is_rootish(self, ts: TaskState) -> bool:
         """Return whether Dask may queue `ts`. Constrained tasks never qualify, as that queue ignores restrictions."""

@@ -141,11 +141,13 @@ class ConstrainedQueue:
                 scheduler.transitions({key: "processing"}, stimulus_id)
 
     def start_unconstrained(self) -> None:
-        """Retry unconstrained tasks that found no worker, for example after an allowlist was removed."""
+        """Retry unconstrained tasks that found no worker, for example after slots were granted."""
         scheduler = self._scheduler
-        recommendations: Recs = {
-            ts.key: "processing" for ts in scheduler.unrunnable if ts.key not in self._constraints.by_key
-        }
+        if len(scheduler.unrunnable) == len(self._constraints.waiting):
+            return
+        runnable = [ts for ts in scheduler.unrunnable if ts.key not in self._constraints.by_key]
+        runnable.sort(key=get_priority, reverse=True)  # Dask processes the last recommendation first
+        recommendations: Recs = {ts.key: "processing" for ts in runnable}
         scheduler.transitions(recommendations, f"mesh-retry-unconstrained-{time.time()}")
 
     def fail_invalid(self) -> None:

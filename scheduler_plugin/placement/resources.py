@@ -46,9 +46,13 @@ class Reservation:
         return max(0, math.ceil(self.requirement.cpu - _EPSILON) - 1)
 
 
-def compute_free_resources(node_info: NodeInfo, reservations: Iterable[Reservation] = ()) -> FreeResources:
-    """Return the node's shared resources minus `reservations`."""
-    free = FreeResources(node_info.cores, node_info.ram, tuple(FreeGpu(1.0, gpu.vram) for gpu in node_info.gpus))
+def compute_free_resources(
+    node_info: NodeInfo, reservations: Iterable[Reservation] = (), max_cores: float = math.inf
+) -> FreeResources:
+    """Return the node's shared resources, with at most `max_cores` cores, minus `reservations`."""
+    free = FreeResources(
+        min(node_info.cores, max_cores), node_info.ram, tuple(FreeGpu(1.0, gpu.vram) for gpu in node_info.gpus)
+    )
     for reservation in reservations:
         free = _subtract(free, reservation)
     return free

@@ -30,7 +30,8 @@ _RUNNING = Status.running
 class SlotTracker:
     """Maintains the scheduler's ``idle``, ``saturated`` and ``idle_task_count`` collections.
 
-    A worker with a task allowlist is added to `reserved` instead of ``idle_task_count``, which hides its free slots.
+    A restricted worker (see `WorkerRegistry.restricted`) is added to `reserved` instead of ``idle_task_count``,
+    which hides its free slots.
     """
 
     def __init__(self, adapter: SchedulerAdapter, registry: WorkerRegistry, reserved: set[WorkerState]) -> None:
@@ -96,7 +97,7 @@ class SlotTracker:
         return limit
 
     def _hide_if_restricted(self, ws: WorkerState, free: bool) -> bool:
-        """Hide the free slot of a worker with an allowlist. Return whether a slot remains visible to Dask."""
+        """Hide the free slot of a restricted worker. Return whether a slot remains visible to Dask."""
         restricted = ws in self._restricted
         if free and restricted:
             self._reserved.add(ws)
@@ -104,13 +105,15 @@ class SlotTracker:
             self._reserved.discard(ws)
         return free and not restricted
 
-    def update_reserved(self, workers: Iterable[WorkerInfo]) -> bool:
-        """Hide or reveal free slots after allowlists changed. Return whether any slot was revealed."""
-        revealed = False
+    def update(self, workers: Iterable[WorkerInfo]) -> bool:
+        """Apply changed slots and allowlists. Return whether any worker can take more unconstrained tasks."""
+        grown = False
         for info in workers:
             ws = info.worker
-            was_reserved, restricted = ws in self._reserved, ws in self._restricted
-            if was_reserved is not restricted and (was_reserved or ws in self._scheduler.idle_task_count):
+            restricted = ws in self._restricted
+            threads, was_restricted = info.applied_capacity
+            if (threads, was_restricted) != (ws.nthreads, restricted):
+                info.applied_capacity = ws.nthreads, restricted
                 self.check_idle_saturated(ws)
-                revealed = revealed or was_reserved
-        return revealed
+                grown = grown or (not restricted and (was_restricted or ws.nthreads > threads))
+        return grown

@@ -59,6 +59,9 @@ class StealingPolicy:
         occupancies: Occupancies,
     ) -> WorkerState | None:
         """Return the worker that should steal `ts`, or None to leave the task where it is."""
+        if self._registry.without_slots:
+            # Dask lists these workers as idle. Removing them from its set ends the round if no other worker is idle.
+            potential_thieves -= self._registry.without_slots
         constraint = self._constraints.by_key.get(ts.key)
         if constraint is None and not self._registry.has_nodes:
             return self._stealing.original_get_thief(scheduler, ts, potential_thieves, occupancies=occupancies)

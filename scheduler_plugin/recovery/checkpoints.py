@@ -236,6 +236,10 @@ class CheckpointTracker:
                 tracked.retained_by_worker[address] = retained
                 self._send(tracked, address, retained)
 
+    def get_holders(self) -> set[str]:
+        """Return the addresses of the workers that store checkpoints."""
+        return {address for tracked in self.by_key.values() for record in tracked.records for address in record.holders}
+
     def retry_replication(self) -> None:
         """Retry checkpoints for which no replica target was available. Called once per second."""
         for key in list(self._unreplicated):

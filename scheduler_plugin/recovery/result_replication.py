@@ -16,10 +16,9 @@ from dask.typing import Key
 from distributed.scheduler import Scheduler, TaskState, WorkerState
 
 from computemesh import config
-from computemesh.models.task_options import DEFAULT_TASK_OPTIONS, parse_replica_count
+from computemesh.models.task_options import parse_replica_count
 from computemesh.protocol.dask_extensions import SHARED_INPUT_ANNOTATION
 from computemesh.scheduler_plugin.compat.adapter import ReplicaSelector, SchedulerAdapter
-from computemesh.scheduler_plugin.placement.constraints import ConstraintClass, ConstraintIndex
 from computemesh.scheduler_plugin.placement.policy import PlacementPolicy
 from computemesh.scheduler_plugin.recovery.attempts import DuplicateAttempts
 from computemesh.scheduler_plugin.workers.registry import WorkerInfo, WorkerRegistry
@@ -63,12 +62,11 @@ class ResultReplicator:
         self,
         adapter: SchedulerAdapter,
         registry: WorkerRegistry,
-        constraints: ConstraintIndex,
         policy: PlacementPolicy,
         thresholds: ReplicationConfig,
     ) -> None:
         self._scheduler, self._tasks = adapter.scheduler, adapter.scheduler.tasks
-        self._registry, self._constraints, self._policy = registry, constraints, policy
+        self._registry, self._policy = registry, policy
         self.config, self._replicate_soon = thresholds, adapter.defer(self.replicate)
         self.replica_targets: dict[Key, int] = {}
         """Desired number of replicas by key, oldest first."""
@@ -131,6 +129,10 @@ class ResultReplicator:
         if self._under_replicated:
             self._replicate_soon()
 
+    def has_unmet_requests(self) -> bool:
+        """Return whether a result has fewer replicas than a client has requested."""
+        return not self._requested.keys().isdisjoint(self._under_replicated.keys())
+
     def is_protected(self, ts: TaskState, pending_drops: int) -> bool:
         """Return whether dropping one replica, in addition to `pending_drops`, would violate the target."""
         copies = self.replica_targets.get(ts.key, 1)
@@ -160,8 +162,7 @@ class ResultReplicator:
         # Hostnames are not unique. Many machines are named localhost.
         machines = {(node_info.hostname, ws.host) for ws, node_info in holders if node_info.hostname}
         sites = {node_info.site for _, node_info in holders} - {""}
-        constraint = self._constraints.by_key.get(ts.key)
-        options = constraint.options if isinstance(constraint, ConstraintClass) else DEFAULT_TASK_OPTIONS
+        options = self._policy.get_options(ts)
 
         def is_eligible(info: WorkerInfo | None) -> bool:
             if info is None or info.unschedulable_reasons or self._registry.check_allowlist(options, info.node):

@@ -7,7 +7,7 @@ task that runs much longer than others with its prefix.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass
 from statistics import median
 
@@ -18,6 +18,7 @@ from distributed.scheduler import TaskState
 from computemesh import config
 from computemesh.models.node import HarvestState, Health
 from computemesh.models.task_annotations import TaskOptionsReader
+from computemesh.scheduler_plugin.allocation.demand import AttemptRequest
 from computemesh.scheduler_plugin.compat.adapter import SchedulerAdapter
 from computemesh.scheduler_plugin.compat.task_state import get_priority
 from computemesh.scheduler_plugin.hooks import Hook
@@ -30,6 +31,8 @@ MAX_SAMPLES = 101
 MAX_PREFIXES = 1_000
 MIN_SAMPLES = 3
 """Minimum number of runtimes for a meaningful median."""
+MAX_REQUESTED_STRAGGLERS = 4
+"""Number of stragglers for which additional slots are requested at one time."""
 MAX_DUPLICATES_PER_NODE = 256
 """Limit on the tasks duplicated for an unresponsive node, because each costs the scheduler a message."""
 
@@ -82,6 +85,8 @@ class SpeculationPolicy:
         """Tasks with a process snapshot. They are restored from it instead of being duplicated."""
         self.throttled: dict[Key, int | None] = {}
         """Run IDs of tasks that a user has throttled or paused. They do not count as stragglers."""
+        self._stragglers: list[TaskState] = []
+        """Stragglers for which no worker was idle at the last check."""
         self._runtimes: dict[str, deque[float]] = {}
         self.replenish_soon = adapter.defer(self.replenish)
 
@@ -93,6 +98,14 @@ class SpeculationPolicy:
             if info.unschedulable_reasons:
                 self.duplicate_if_unresponsive(info)
         self._speculate()
+
+    def iter_requests(self) -> Iterator[AttemptRequest]:
+        """Yield the replicas and speculative attempts for which no worker was available."""
+        tasks, duplicates = self._scheduler.tasks, self._duplicates.by_key
+        for key in self._under_replicated:
+            if (ts := tasks.get(key)) is not None and ts.state == "processing":
+                yield AttemptRequest(ts, self.get_replica_target(key) - 1 - len(duplicates.get(key, ())))
+        yield from (AttemptRequest(ts) for ts in self._stragglers if ts.state == "processing")
 
     # Replicas
 
@@ -185,7 +198,8 @@ class SpeculationPolicy:
     def _speculate(self) -> None:
         """Duplicate the longest-running stragglers on idle workers. Any task on a suspended node is a straggler."""
         scheduler = self._scheduler
-        if not scheduler.idle_task_count or scheduler.queued or not self._runtimes:
+        self._stragglers = []
+        if scheduler.queued or not self._runtimes:
             return
         now = metrics.time()
         stragglers: dict[TaskState, float] = {}
@@ -201,7 +215,12 @@ class SpeculationPolicy:
                 runtimes = self._runtimes.get(ts.prefix.name, ())
                 if suspended or is_straggler(seconds + heartbeat_age, runtimes, self._thresholds):
                     stragglers[ts] = seconds
-        for ts in sorted(stragglers, key=lambda ts: -stragglers[ts])[: len(scheduler.idle_task_count)]:
+        idle_workers = len(scheduler.idle_task_count)
+        for ts in sorted(stragglers, key=lambda ts: -stragglers[ts])[: max(idle_workers, MAX_REQUESTED_STRAGGLERS)]:
             enabled = self._thresholds.all_tasks or self._reader.is_mesh_task(ts.run_spec, ts.annotations)
-            if enabled and self.can_duplicate(ts):
-                self._duplicates.add(ts, idle_only=True)
+            if not enabled or not self.can_duplicate(ts):
+                continue
+            if idle_workers and self._duplicates.add(ts, idle_only=True):
+                idle_workers -= 1
+            else:
+                self._stragglers.append(ts)

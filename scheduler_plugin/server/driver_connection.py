@@ -20,6 +20,7 @@ from computemesh.exceptions import ComputeMeshError
 from computemesh.protocol.base import Message
 from computemesh.protocol.channel import AsyncChannel
 from computemesh.protocol.scheduler import (
+    AllocationNotice,
     ConfigureScheduler,
     DriverToScheduler,
     MigrationStatusRelay,
@@ -124,6 +125,7 @@ class DriverLink:
         plugin.membership_changed.connect(self._send_worker_update)
         plugin.recovery.attribution.has_driver = True
         plugin.lifecycle.migration.send_to_driver = self._send
+        plugin.allocation.reporter.connect(self._send)
         self._attached.set()
         for message in self._backlog:
             self._handle_message(message)
@@ -138,6 +140,7 @@ class DriverLink:
         while True:
             await self._serving
             self._plugin.lifecycle.migration.driver_offline = True
+            self._plugin.allocation.reporter.connect(None)
             if not await self._wait_for_driver():
                 return
             self._outgoing.appendleft(
@@ -147,6 +150,7 @@ class DriverLink:
             for info in list(self._plugin.registry.workers.values()):
                 self._send_worker_update(info, removed=False)
             self._plugin.lifecycle.migration.on_driver_reconnected()
+            self._plugin.allocation.reporter.connect(self._send)
             self._serving = asyncio.create_task(self._serve())
 
     async def _wait_for_driver(self) -> bool:
@@ -182,6 +186,8 @@ class DriverLink:
                 self._plugin.set_nodes(message.nodes)
             case NodesDelta():
                 self._plugin.update_nodes(apply_nodes_delta(self._plugin.registry.nodes, message), message.removed)
+            case AllocationNotice():
+                self._plugin.allocation.reporter.set_notice(message)
             case WorkerDied():
                 self._plugin.recovery.attribution.record_exit_reason(message.node, message.address, message.reason)
             case ConfigureScheduler():

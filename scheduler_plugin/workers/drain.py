@@ -11,6 +11,7 @@ from dask.typing import Key
 from distributed.active_memory_manager import ActiveMemoryManagerExtension, RetireWorker
 from distributed.scheduler import Scheduler, TaskState, WorkerState
 
+from computemesh.models.node import ALLOW_ALL_TASKS, TaskAllowlist
 from computemesh.scheduler_plugin.compat.stealing import StealingAdapter
 from computemesh.scheduler_plugin.compat.task_state import get_priority
 from computemesh.scheduler_plugin.placement.policy import PlacementPolicy
@@ -40,8 +41,8 @@ class NodeDrainer:
         self.active_drains = 0
         self.pending_moves: dict[Key, WorkerInfo] = {}
         """Tasks that could not be moved yet, with the worker that they must leave."""
-        self._restricted: set[WorkerState] = set()
-        """Workers whose allowlist (the tasks that the node's owner accepts) has already been enforced."""
+        self._restrictions: dict[WorkerInfo, tuple[TaskAllowlist, bool]] = {}
+        """The allowlist that was last enforced on each worker, and whether the worker had slots."""
 
     def notify(self) -> None:
         """Wake active drains after a task has left a worker or a worker has left the cluster."""
@@ -55,19 +56,31 @@ class NodeDrainer:
         tasks = sorted(info.worker.processing, key=get_priority)
         return self.move(info, [ts for ts in tasks if ts not in info.worker.long_running and not ts.actor])
 
-    def enforce_allowlists(self, workers: list[WorkerInfo]) -> None:
-        """Move queued tasks away from workers whose new allowlist rejects them."""
+    def forget(self, info: WorkerInfo) -> None:
+        """Handle the removal of a worker."""
+        self._restrictions.pop(info, None)
+        self.notify()
+
+    def enforce_restrictions(self, workers: list[WorkerInfo]) -> None:
+        """Move queued tasks away from workers that have lost their slots, or whose new allowlist rejects them."""
         for info in workers:
-            ws = info.worker
-            if ws not in self._registry.restricted:
-                self._restricted.discard(ws)
-            elif ws not in self._restricted:
-                self._restricted.add(ws)
+            ws, allowlist = info.worker, info.node.task_allowlist if info.node is not None else ALLOW_ALL_TASKS
+            previous, self._restrictions[info] = self._restrictions.get(info), (allowlist, info.has_slots)
+            if previous != (allowlist, info.has_slots) and (allowlist or not info.has_slots):
                 movable = [ts for ts in ws.processing if ts not in ws.long_running and not ts.actor]
                 self.move(info, [ts for ts in movable if ws not in self._policy.get_candidates(ts)])
 
+    def move_stranded(self) -> None:
+        """Move the tasks that reached a worker after it had lost its slots. Called once per second."""
+        for ws in self._registry.without_slots:
+            queued = ws.processing.difference(ws.executing, ws.long_running)
+            stranded = [ts for ts in queued if ts.key not in self.pending_moves and not ts.actor]
+            self.move(self._registry.workers[ws.address], sorted(stranded, key=get_priority))
+
     def retry_moves(self) -> None:
         """Retry the pending moves after resources have become free."""
+        if self._scheduler.running <= self._registry.without_slots:
+            return
         pending, self.pending_moves = self.pending_moves, {}
         for key, info in pending.items():
             ts = self._scheduler.tasks.get(key)

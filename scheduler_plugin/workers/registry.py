@@ -7,6 +7,7 @@ A *duplicate attempt* runs a task on an additional worker at the same time (see 
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, fields
 from operator import attrgetter
@@ -15,10 +16,22 @@ from dask.typing import Key
 from distributed.scheduler import WorkerState
 
 from computemesh.models.node import Node
+from computemesh.models.requirements import Requirement
 from computemesh.models.task_options import DEFAULT_TASK_OPTIONS, TaskOptions
-from computemesh.placement.filters import EligibilityLimits, allowlist_violation, unschedulable_reasons
+from computemesh.placement.filters import (
+    EligibilityLimits,
+    allowlist_violation,
+    unmet_requirements,
+    unschedulable_reasons,
+)
 from computemesh.placement.scoring import MaxCapacity, NodeScore, ScoreWeights, max_capacity, penalty, score
-from computemesh.scheduler_plugin.placement.resources import FreeResources, Reservation, compute_free_resources
+from computemesh.scheduler_plugin.compat import task_state
+from computemesh.scheduler_plugin.placement.resources import (
+    FreeResources,
+    Reservation,
+    compute_free_resources,
+    try_reserve,
+)
 from computemesh.scheduler_plugin.placement.speed_model import SpeedModel
 
 _get_score_values: Callable[[NodeScore], tuple[float, ...]] = attrgetter(
@@ -26,6 +39,7 @@ _get_score_values: Callable[[NodeScore], tuple[float, ...]] = attrgetter(
 )
 SPEED_TOLERANCE = 0.05
 """Relative speed difference above which the cluster counts as heterogeneous."""
+MAX_KNOWN_ADDRESSES = 10_000
 
 
 @dataclass(slots=True, eq=False)
@@ -37,6 +51,12 @@ class WorkerInfo:
     name: str
     reported_status: str = "running"
     """Status that the worker itself last reported."""
+    max_threads: int = field(init=False)
+    """Threads that the worker has. ``worker.nthreads`` is limited to the node's slots, but is at least 1."""
+    has_slots: bool = True
+    """A worker without slots gets no new tasks. It stays ``running``, so that it can still receive data."""
+    applied_capacity: tuple[int, bool] = (0, False)
+    """The threads, and whether the worker was restricted, when `SlotTracker` last updated it."""
     node: Node | None = None
     unschedulable_reasons: tuple[str, ...] = ()
     score: NodeScore | None = None
@@ -56,10 +76,22 @@ class WorkerInfo:
     duplicate_slots: int = 0
     """Slots occupied by duplicate attempts, which Dask does not track."""
 
+    def __post_init__(self) -> None:
+        self.max_threads = self.worker.nthreads
+
+    def has_room(self, requirement: Requirement) -> bool:
+        """Return whether the worker has slots, and enough free resources for `requirement`."""
+        return self.has_slots and try_reserve(requirement, self.free) is not None
+
     def update_free_resources(self) -> None:
         """Recompute `free` and `extra_slots` from the reservations."""
         reservations = self.reservations.values()
-        self.free = compute_free_resources(self.node.info, reservations) if self.node is not None else FreeResources()
+        if (node := self.node) is None:
+            self.free = FreeResources()
+        else:
+            # With all slots, tasks may also use a fraction of a core that has no slot of its own.
+            max_cores = math.inf if node.slots is None or node.slots >= self.max_threads else node.slots
+            self.free = compute_free_resources(node.info, reservations, max_cores)
         self.extra_slots = sum(reservation.extra_slots for reservation in reservations)
 
 
@@ -88,7 +120,10 @@ class WorkerRegistry:
     mean_speed: float = 1.0
     """In the unit of the benchmark, weighted by threads."""
     restricted: set[WorkerState] = field(default_factory=set)
-    """Workers that must not get unconstrained tasks, because of their owner's task allowlist."""
+    """Workers that must not get unconstrained tasks, because they lack slots or because of an allowlist."""
+    without_slots: set[WorkerState] = field(default_factory=set)
+    node_names: dict[str, str] = field(default_factory=dict)
+    """Node names by the addresses of current and recent workers."""
     forced_reasons: dict[str, str] = field(default_factory=dict)
     """Reasons given to `set_unschedulable`, by node name."""
     _max_capacity: MaxCapacity = field(default_factory=MaxCapacity)
@@ -119,6 +154,9 @@ class WorkerRegistry:
     def add(self, info: WorkerInfo) -> None:
         """Register a worker."""
         self.workers[info.address] = info
+        self.node_names[info.address] = info.name
+        if len(self.node_names) > MAX_KNOWN_ADDRESSES + len(self.workers):
+            del self.node_names[next(address for address in self.node_names if address not in self.workers)]
         self._apply_change([info])
 
     def remove(self, address: str) -> WorkerInfo | None:
@@ -126,6 +164,7 @@ class WorkerRegistry:
         info = self.workers.pop(address, None)
         if info is not None:
             self.restricted.discard(info.worker)
+            self.without_slots.discard(info.worker)
             self._apply_change([])
         return info
 
@@ -155,14 +194,45 @@ class WorkerRegistry:
             return ""
         return allowlist_violation(node.task_allowlist, options.requirement.pool, options.executor, self.user)
 
+    def can_run(self, options: TaskOptions, node: Node) -> bool:
+        """Return whether a task with these options could run on the node, once the node is available and allocated."""
+        return not (
+            node.rejection_reason
+            or unmet_requirements(options.requirement, node)
+            or self.check_allowlist(options, node)
+        )
+
+    def is_available(self, node: Node) -> bool:
+        """Return whether the node's state allows new tasks. The node may still lack a worker or slots."""
+        return not self.get_unschedulable_reasons(node.name)
+
+    def get_unschedulable_reasons(self, name: str) -> tuple[str, ...]:
+        """Return why the state of node `name` allows no new tasks."""
+        node, forced = self.nodes.get(name), self.forced_reasons.get(name)
+        return (*((forced,) if forced else ()), *(unschedulable_reasons(node, self.limits) if node is not None else ()))
+
+    def restore_threads(self) -> None:
+        """Remove the limits that slots have set on the workers' threads."""
+        for info in self.workers.values():
+            self._apply_slots(info, None)
+
+    def _apply_slots(self, info: WorkerInfo, slots: int | None) -> None:
+        ws = info.worker
+        info.has_slots = slots != 0
+        if info.has_slots:
+            self.without_slots.discard(ws)
+        else:
+            self.without_slots.add(ws)
+        # Dask and other libraries divide by the number of threads.
+        threads = info.max_threads if slots is None else min(info.max_threads, max(1, slots))
+        if threads != ws.nthreads and ws.scheduler.workers.get(info.address) is ws:
+            task_state.set_threads(ws.scheduler, ws, threads)
+
     def _refresh(self, info: WorkerInfo) -> None:
         info.node = node = self.nodes.get(info.name)
-        forced = self.forced_reasons.get(info.name)
-        info.unschedulable_reasons = (
-            *((forced,) if forced else ()),
-            *(unschedulable_reasons(node, self.limits) if node is not None else ()),
-        )
-        if self.check_allowlist(DEFAULT_TASK_OPTIONS, node):
+        info.unschedulable_reasons = self.get_unschedulable_reasons(info.name)
+        self._apply_slots(info, node.slots if node is not None else None)
+        if not info.has_slots or self.check_allowlist(DEFAULT_TASK_OPTIONS, node):
             self.restricted.add(info.worker)
         else:
             self.restricted.discard(info.worker)

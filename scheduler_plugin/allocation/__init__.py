@@ -1,0 +1,1 @@
+"""The cluster's demand for slots, from which the driver decides where its workers run."""
