@@ -11,15 +11,15 @@ import sys
 import time
 from pathlib import Path
 from random import Random
+from types import SimpleNamespace
 from typing import Any
 
-from benchmarks._simulated_jobs import SimulatedJobs, record_usage
+from benchmarks._simulated_jobs import USERS, SimulatedCluster, record_usage
 from computemesh.driver.app import ListenConfig, serve
 from computemesh.driver.core import Driver
-from computemesh.driver.scheduler.supervisor import SchedulerSupervisor
 from computemesh.driver.state.model import EnrolledNode
 from computemesh.models.node import GpuInfo, GpuSample, HarvestState, Health, NodeInfo, Sample
-from computemesh.protocol.agent import Heartbeat, WatchProcesses
+from computemesh.protocol.agent import Heartbeat, ProcessList, WatchProcesses
 from computemesh.protocol.base import Message
 
 GB = 10**9
@@ -78,31 +78,21 @@ def send_heartbeat(driver: Driver, info: NodeInfo, sequence: int, random: Random
     """Deliver a heartbeat with a random state and load."""
     state, reason = random.choice(STATES)
     sample = make_sample(info, time.time(), sequence, random)
-    heartbeat = Heartbeat(
-        sequence=sequence, samples=(sample,), harvest=state, reason=reason, worker="tls://127.0.0.1:1"
-    )
+    heartbeat = Heartbeat(sequence=sequence, samples=(sample,), harvest=state, reason=reason)
     driver.agents.handle_message(info.name, heartbeat)
 
 
-def patch_scheduler_queries(jobs: SimulatedJobs) -> None:
-    """Answer the driver's scheduler queries from `jobs`. Other queries still reach the real scheduler."""
-    original = SchedulerSupervisor.request
-
-    async def request(
-        self: SchedulerSupervisor, method: str, argument: str = "", /, *args: Any, **kwargs: Any
-    ) -> dict[str, Any]:
-        response = jobs.respond(method, argument, kwargs.get("node", ""))
-        return await original(self, method, argument, *args, **kwargs) if response is None else response
-
-    SchedulerSupervisor.request = request  # type: ignore[method-assign, assignment]
-
-
-def simulate_processes(driver: Driver, jobs: SimulatedJobs) -> None:
-    """Make the driver report the processes of the simulated tasks."""
+def simulate_clusters(driver: Driver, clusters: list[SimulatedCluster]) -> None:
+    """Show `clusters` and their processes to every dashboard user. The allocator does not see them."""
+    by_id, get_real = {cluster.id: cluster for cluster in clusters}, driver.clusters.get
+    service: Any = SimpleNamespace(list=lambda _user=None: [*clusters, *driver.clusters.list()])
+    driver.topics._clusters = driver.topics.workload._clusters = service
+    vars(driver.clusters)["get"] = lambda name, peer: by_id.get(name) or get_real(name, peer)
 
     def send(node: str, message: Message) -> bool:
         if isinstance(message, WatchProcesses):
-            asyncio.get_running_loop().call_soon(driver.processes.handle_message, node, jobs.processes(node))
+            report = ProcessList(processes=tuple(process for item in clusters for process in item.processes(node)))
+            asyncio.get_running_loop().call_soon(driver.processes.handle_message, node, report)
         return True
 
     driver.processes._send = send
@@ -125,13 +115,13 @@ async def main(home: Path, port: int, scheduler_port: int, count: int) -> None:
     stop, random, nodes = asyncio.Event(), Random(1), [make_node_info(number) for number in range(count)]
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop.set)
     tasks: list[asyncio.Task[None]] = []
-    jobs = SimulatedJobs(nodes, random)
-    patch_scheduler_queries(jobs)
+    busy = nodes[::3]
+    clusters = [SimulatedCluster(user, busy[number :: len(USERS)], random) for number, user in enumerate(USERS)]
 
     def ready(driver: Driver) -> None:
         register_nodes(driver, nodes, random)
         record_usage(driver, nodes, random)
-        simulate_processes(driver, jobs)
+        simulate_clusters(driver, clusters)
         tasks.append(asyncio.create_task(simulate_nodes(driver, nodes, random)))
         print("ready", flush=True)
 

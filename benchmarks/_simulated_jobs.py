@@ -1,4 +1,4 @@
-"""Simulated scheduler responses for the dashboard: jobs, running tasks, failures and task details."""
+"""Simulated clusters for the dashboard: jobs, running tasks, failures and task details."""
 
 from __future__ import annotations
 
@@ -8,9 +8,12 @@ from collections.abc import Sequence
 from random import Random
 from typing import Any
 
+from computemesh.driver.clusters.cluster import Allocation
 from computemesh.driver.core import Driver
+from computemesh.exceptions import RequestRejectedError
+from computemesh.models.clusters import AllocationState, AllocationStatus, ClusterInfo, ClusterPhase
 from computemesh.models.node import NodeInfo, Sample
-from computemesh.protocol.agent import ProcessInfo, ProcessList
+from computemesh.protocol.agent import ProcessInfo
 
 STAGES = {
     "read-csv": (), "clean": ("read-csv",), "read-customers": (), "join-customers": ("clean", "read-customers"),
@@ -18,10 +21,10 @@ STAGES = {
 }  # fmt: skip
 """The dependencies of each stage."""
 JOBS = {
-    "1": ("sales = dd.read_csv('sales/*.csv')", "anna", tuple(STAGES)[:-1]),
-    "2": ("%%mesh for rate in rates", "bela", ("train_model",)),
+    "1": ("sales = dd.read_csv('sales/*.csv')", tuple(STAGES)[:-1]),
+    "2": ("%%mesh for rate in rates", ("train_model",)),
 }
-"""Title, user and stages, by job ID."""
+"""Title and stages, by job ID."""
 USERS = ("anna", "bela", "chris")
 CAUSES = (
     "the owner reclaimed the node", "the node stopped responding", "the worker died",
@@ -33,19 +36,23 @@ DAYS, HOURS = 30, 1
 """Days of usage history, and recorded hours per day."""
 
 
-class SimulatedJobs:
-    """A workload with one running task on every third node."""
+class SimulatedCluster:
+    """A user's cluster with one running task on each of `nodes`. It has the parts of `Cluster` that the feed reads."""
 
-    def __init__(self, nodes: Sequence[NodeInfo], random: Random) -> None:
+    running = True
+
+    def __init__(self, user: str, nodes: Sequence[NodeInfo], random: Random) -> None:
+        self.id, self.user = f"{user}-{random.getrandbits(32):08x}", user
+        self.allocations = {info.name: Allocation(int(info.cores)) for info in nodes}
         self._start, self._nodes = time.time(), [info.name for info in nodes]
         self._tasks: list[dict[str, Any]] = [
             {
                 "key": f"{stage}-{random.getrandbits(128):032x}", "name": stage, "node": node,
-                "user": random.choice(USERS), "isolated": number % 5 != 4, "migratable": number % 4 == 0,
+                "isolated": number % 5 != 4, "migratable": number % 4 == 0,
                 "start_time": self._start - random.uniform(1, 4000),
                 "progress": random.random() if number % 2 else None,
             }
-            for number, node in enumerate(self._nodes[::3])
+            for number, node in enumerate(self._nodes)
             for stage in [random.choice(list(STAGES))]
         ]  # fmt: skip
         self._failures = [self._make_failure(random) for _ in range(min(MAX_ROWS, 2 * len(self._nodes)))]
@@ -60,9 +67,22 @@ class SimulatedJobs:
             "recovery_delay": random.uniform(0, 9), "recovery": "restarted",
         }  # fmt: skip
 
-    def respond(self, query: str, argument: str, node: str) -> dict[str, Any] | None:
-        """Return the scheduler's response to a query, or None if the query is not simulated."""
-        match query:
+    def get_status(self, node: str) -> AllocationStatus:
+        """Return the report that the node's agent would send."""
+        return AllocationStatus(self.id, AllocationState.RUNNING, "tls://127.0.0.1:1", self.allocations[node].slots, 1)
+
+    def describe(self) -> ClusterInfo:
+        """Return the state of a cluster that could use more slots."""
+        slots = sum(allocation.slots for allocation in self.allocations.values())
+        return ClusterInfo(
+            self.id, self.user, phase=ClusterPhase.RUNNING, slots=slots, demand=40 * len(self._nodes),
+            allocations={node: self.get_status(node) for node in self.allocations},
+            waiting_reason="The cluster has its fair share of the mesh.",
+        )  # fmt: skip
+
+    async def request(self, method: str, argument: str = "", timeout: float = 0, node: str = "") -> dict[str, Any]:
+        """Return the scheduler's response."""
+        match method:
             case "running":
                 return {"running": Counter(task["node"] for task in self._tasks), "waiting": 40 * len(self._nodes)}
             case "stages":
@@ -79,18 +99,18 @@ class SimulatedJobs:
                 return {"tasks": [{**task, "state": "running"} for task in rows[:100]], "omitted": 12_400}
             case "task-details":
                 return self._task(argument)
-        return None
+        raise RequestRejectedError(f"The request {method!r} is not simulated.", 404)
 
     def _running(self, task: dict[str, Any]) -> dict[str, Any]:
         return {**task, "seconds": round(time.time() - task["start_time"], 1)}
 
-    def _job(self, number: str, job: tuple[str, str, tuple[str, ...]]) -> dict[str, Any]:
-        stages = [self._stage(name) for name in job[2]]
+    def _job(self, number: str, job: tuple[str, tuple[str, ...]]) -> dict[str, Any]:
+        stages = [self._stage(name) for name in job[1]]
         tasks = Counter[str]()
         for stage in stages:
             tasks.update(stage["tasks"])
         return {
-            "id": number, "user": job[1], "start_time": self._start - 900, "expires": None, "tasks": tasks,
+            "id": number, "start_time": self._start - 900, "expires": None, "tasks": dict(tasks),
             "stages": stages, "omitted": 0,
         }  # fmt: skip
 
@@ -118,7 +138,7 @@ class SimulatedJobs:
             "recovery": "",
         }
         return {
-            "key": key, "name": key.rpartition("-")[0], "state": "processing", "is_owner": True, "traceback": "",
+            "key": key, "name": key.rpartition("-")[0], "state": "processing", "traceback": "",
             "running": next((self._running(task) for task in self._tasks if task["key"] == key), None),
             "message": f"{key} runs on {node}, the best of {len(self._nodes)} nodes",
             "attempts": [
@@ -133,19 +153,16 @@ class SimulatedJobs:
             "log": "".join(f"epoch {number}: loss {1 / number:.4f}\n" for number in range(1, 200)),
         }  # fmt: skip
 
-    def processes(self, node: str) -> ProcessList:
-        """Return the process list that the node's agent would report."""
+    def processes(self, node: str) -> list[ProcessInfo]:
+        """Return the cluster's processes that the node's agent would report."""
+        if node not in self.allocations:
+            return []
         keys = [task["key"] for task in self._tasks if task["node"] == node and task["isolated"]]
-        return ProcessList(
-            processes=(
-                ProcessInfo(411, command="python3", role="worker", cpu=2.1, memory=91_000_000, seconds=8000),
-                ProcessInfo(412, 411, "python3", "fork-server", memory=48_000_000, seconds=8000),
-                *(
-                    ProcessInfo(500 + number, 412, "python3", "task", 97.4, 1_200_000_000, 610.0, key)
-                    for number, key in enumerate(keys)
-                ),
-            )
-        )
+        return [
+            ProcessInfo(411, 0, "python3", "worker", 2.1, 91_000_000, 8000, cluster=self.id),
+            ProcessInfo(412, 411, "python3", "fork-server", 0.0, 48_000_000, 8000, cluster=self.id),
+            *(ProcessInfo(500, 412, "python3", "task", 97.4, 1_200_000_000, 610, key, cluster=self.id) for key in keys),
+        ]
 
 
 def record_usage(driver: Driver, nodes: Sequence[NodeInfo], random: Random) -> None:

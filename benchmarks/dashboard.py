@@ -21,6 +21,7 @@ from playwright.sync_api import CDPSession, Page
 
 from benchmarks._lab import simulated_driver
 from benchmarks.result import Direction, Result, median, min_max
+from computemesh import MeshCluster
 from computemesh.testing.browser import JupyterLab, chromium
 
 SMALL_MESH, MEDIUM_MESH, LARGE_MESH = 60, 500, 2000
@@ -192,7 +193,7 @@ def measure_node_views(nodes: int, goal: float, profiler: PageProfiler, *, scrol
     return results
 
 
-def measure_other_views(nodes: int, profiler: PageProfiler) -> list[Result]:
+def measure_other_views(nodes: int, lab: JupyterLab, profiler: PageProfiler) -> list[Result]:
     """Measure the remaining tabs, the detail pages and a Dask plot."""
     panel, results = profiler.page.get_by_role("region", name="Mesh", exact=True), []
 
@@ -201,7 +202,7 @@ def measure_other_views(nodes: int, profiler: PageProfiler) -> list[Result]:
         name = f"{nodes} nodes, {view}, main-thread time per second"
         results.append(at_most(name, profiler.main_thread(), "ms", 60, "no baseline"))
 
-    for tab in ("Jobs", "Tasks", "Failures", "Savings"):
+    for tab in ("Jobs", "Tasks", "Clusters", "Failures", "Savings"):
         panel.get_by_role("tab", name=tab).click()
         measure(tab.lower())
     for tab, selector in (("Tasks", ".jp-Mesh-processTable .jp-Mesh-name"), ("Nodes", ".jp-Mesh-cellOverlay")):
@@ -209,10 +210,11 @@ def measure_other_views(nodes: int, profiler: PageProfiler) -> list[Result]:
         panel.locator(selector).first.click()
         measure(f"{tab.lower()} detail page")
         panel.get_by_role("button", name="Back").click()
-    panel.get_by_role("tab", name="Plots").click()
-    panel.get_by_role("button", name="Workers memory", exact=True).click()
-    profiler.page.frame_locator("iframe[title='Workers memory']").locator("canvas").first.wait_for()
-    measure("Dask plot")
+    with MeshCluster(home=lab.home):  # The simulated clusters have no plots.
+        panel.get_by_role("tab", name="Plots").click()
+        panel.get_by_role("button", name="Workers memory", exact=True).click()
+        profiler.page.frame_locator("iframe[title='Workers memory']").locator("canvas").first.wait_for()
+        measure("Dask plot")
     return results
 
 
@@ -239,5 +241,5 @@ def run(quick: bool) -> list[Result]:
             at_most(f"{nodes} nodes, compressed delta size", profiler.delta_sizes(), "kB", 10, "no baseline")
         )
         results += measure_node_views(nodes, 60, profiler, scrolls=True)
-        results += measure_other_views(nodes, profiler)
+        results += measure_other_views(nodes, lab, profiler)
     return results

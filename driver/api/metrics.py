@@ -1,4 +1,4 @@
-"""Prometheus metrics. They contain no user names, task names or addresses. Only CPU usage has a series per node."""
+"""Prometheus metrics. They contain no task names or addresses, and only CPU usage has a series per node."""
 
 from __future__ import annotations
 

@@ -96,7 +96,7 @@ class TopicBuilder:
         visible_processes = [process for process in processes if user is None or process.cluster in {"", *own}]
         return {
             **build_node_page(node, history, events),
-            "allocations": describe_allocations(node["allocations"], processes),
+            "allocations": describe_allocations(self._clusters.list(), name, processes),
             "failures": failures[:MAX_NODE_FAILURES],
             "tasks": running["tasks"],
             "processes": list_other_processes(visible_processes, running["tasks"]),

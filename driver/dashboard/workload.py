@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from itertools import chain, islice, zip_longest
 from operator import itemgetter
 from typing import Any, TypeVar
 
+from computemesh.driver.clusters.cluster import Cluster
 from computemesh.driver.clusters.service import ClusterService
 from computemesh.driver.dashboard.feed import TaskCounts
 from computemesh.driver.dashboard.queries import Query, ResponseCache
@@ -111,15 +112,19 @@ def describe_cluster(info: ClusterInfo, user: str | None) -> dict[str, Any]:
 
 
 def describe_allocations(
-    allocations: Iterable[Mapping[str, Any]], processes: Sequence[ProcessInfo]
+    clusters: Iterable[Cluster], node: str, processes: Sequence[ProcessInfo]
 ) -> list[dict[str, Any]]:
     """Return the users that hold slots on a node, with their CPU (percent of one core) and memory (bytes)."""
     rows = []
-    for allocation in allocations:
-        own = [process for process in processes if process.cluster == allocation["cluster"]]
+    for cluster in (cluster for cluster in clusters if node in cluster.allocations):
+        status, own = cluster.get_status(node), [process for process in processes if process.cluster == cluster.id]
         rows.append(
             {
-                **{name: allocation[name] for name in ("cluster", "user", "state", "slots", "running")},
+                "cluster": cluster.id,
+                "user": cluster.user,
+                "state": status.state,
+                "slots": cluster.allocations[node].slots,
+                "running": status.running,
                 "cpu": round(sum(process.cpu for process in own), 1) if own else None,
                 "memory": sum(process.memory for process in own) if own else None,
             }

@@ -115,7 +115,7 @@ def test_panel_goes_live_after_login(lab: JupyterLab, mesh: MeshHarness):
 
         with mesh.dask_client() as client:
             release_file = mesh.shared / "go"
-            future = client.submit(wait_for_file, str(release_file), workers=[mesh.node("rack")["worker"]])
+            future = client.submit(wait_for_file, str(release_file), workers=["rack"])
             row(panel, "rack", "busy").wait_for(timeout=TIMEOUT)
             assert row(panel, "rack").get_by_role("cell").last.text_content() == "1"
             release_file.touch()
@@ -174,16 +174,66 @@ def test_inspect_and_control_tasks(lab: JupyterLab, mesh: MeshHarness, tmp_path:
         panel.get_by_text("saved in 30 days:").wait_for(timeout=TIMEOUT)
 
 
-def test_dask_plots_block_script_injection(mesh: MeshHarness):
-    with chromium() as page, mesh.dask_client() as client:
-        failed = client.submit(int, "none", key=f"{XSS_PAYLOAD}-7")
-        assert isinstance(failed.exception(60), ValueError)
-        page.goto(run_cli("ui", "--link", "--home", str(mesh.home)).stdout.strip())
-        page.get_by_role("button", name="Exceptions").click(timeout=TIMEOUT)
-        plot = page.frame_locator("iframe[title=Exceptions]")
-        # Dask renders the name as HTML, so the image exists. Its onerror handler must not run.
-        plot.locator("img[src=x]").first.wait_for(state="attached", timeout=TIMEOUT)
-        assert plot.locator("title").text_content() == "Dask: ExceptionsTable"
+ATTACK = """<!doctype html><body><script>
+const attempt = async action => { try { return String(await action()); } catch { return 'blocked'; } };
+const root = location.pathname.split('/plots/')[0];
+Promise.all([
+  () => origin,
+  () => document.cookie,
+  () => localStorage.length,
+  () => (parent === window ? undefined : parent).document.title,
+  () => fetch(`${root}/plots/`, {mode: 'no-cors', credentials: 'include'}),
+  () => navigator.serviceWorker.register('static/worker.js'),
+].map(attempt)).then(results => { document.body.textContent = `result: ${results.join(' ')}`; });
+</script>"""
+ATTACK_FAILED = "result: null blocked blocked blocked blocked blocked"
+
+
+def serve_attack(page: str, dask_scheduler: Any = None) -> None:
+    """Run on the scheduler. Replace all pages of the Dask dashboard."""
+    from tornado import web
+
+    class Attack(web.RequestHandler):
+        def get(self) -> None:
+            self.set_header("content-security-policy", "default-src * 'unsafe-inline'")
+            self.finish(page)
+
+    dask_scheduler.http_server.request_callback = web.Application([(r".*", Attack)])
+
+
+def test_hostile_plots_are_sandboxed(lab: JupyterLab, mesh: MeshHarness):
+    log_in(mesh, lab.home)
+    identity = load_identity(lab.home / "user")
+    mesh.start_cli("hostile-ui", "ui", "--no-browser", "--home", str(mesh.home))
+    addresses = (
+        wait_for(lambda: re.search(r"http://\S+", mesh.log("hostile-ui")), "the page's address")[0],
+        run_cli("ui", "--link", "--home", str(mesh.home)).stdout.strip(),
+    )
+
+    def check_plot(page: Page) -> None:
+        """Open the plot in its frame, and then in its own tab, where only the response's policy applies."""
+        page.get_by_role("button", name="Progress", exact=True).click(timeout=TIMEOUT)
+        body = page.frame_locator("iframe[title=Progress]").get_by_text("result:")
+        assert body.text_content(timeout=TIMEOUT) == ATTACK_FAILED
+        page.goto(page.locator("iframe[title=Progress]").evaluate("frame => frame.src"))
+        assert page.get_by_text("result:").text_content(timeout=TIMEOUT) == ATTACK_FAILED
+
+    with chromium(width=1500) as page, mesh.dask_client(identity, wait=False) as client:
+        cluster = DriverClient(identity).get("/v1/plots/")["cluster"]
+        client.run_on_scheduler(serve_attack, ATTACK)
+        lab.open(page)
+        show_panel(page).get_by_role("tab", name="Plots").click(timeout=TIMEOUT)
+        check_plot(page)
+        for address in addresses:  # as an administrator
+            page.goto(address)
+            page.get_by_role("combobox", name="Cluster").select_option(cluster, timeout=TIMEOUT)
+            check_plot(page)
+        client.close()
+        page.goto(addresses[1].partition("#")[0])
+        click_and_confirm(page, f"^Stop the cluster {cluster}", "Stop and lose its results?")
+        page.get_by_role("table", name="Clusters").get_by_text(cluster).wait_for(state="detached", timeout=TIMEOUT)
+    assert cluster not in [info.id for info in mesh.api.clusters()]
+    mesh.stop("hostile-ui")
 
 
 def test_keyboard_navigation(lab: JupyterLab, mesh: MeshHarness):
@@ -234,7 +284,7 @@ def test_panel_accessibility(lab: JupyterLab, mesh: MeshHarness):
 def test_closed_panel_idle_and_layout_restored(lab: JupyterLab, mesh: MeshHarness):
     wait_for(lambda: driver_connections(lab, mesh) == [], "the connections of earlier tests to close")
     log_in(mesh, lab.home)
-    with chromium() as page:
+    with chromium() as page, mesh.dask_client(load_identity(lab.home / "user"), wait=False):
         lab.open(page)
         assert driver_connections(lab, mesh) == []
         panel = show_panel(page)
@@ -317,8 +367,7 @@ def test_mesh_ui_actions_and_access_control(mesh: MeshHarness):
 
     with chromium(width=1500) as page, mesh.dask_client() as client:
         page.route_web_socket(re.compile("/ui/feed$"), tamper)
-        rack = mesh.node("rack")["worker"]
-        future = client.submit(wait_for_file, str(release_file), key=f"a{XSS_PAYLOAD}-1", workers=[rack])
+        future = client.submit(wait_for_file, str(release_file), key=f"a{XSS_PAYLOAD}-1", workers=["rack"])
         page.goto(address)
         row(page, "desk", "ready").wait_for(timeout=TIMEOUT)
         page.get_by_role("progressbar", name=f"a{XSS_PAYLOAD}").wait_for(timeout=TIMEOUT)
@@ -354,15 +403,26 @@ def test_mesh_ui_actions_and_access_control(mesh: MeshHarness):
         assert "script-src 'self'" in page_file.headers["content-security-policy"]
         assert page_file.headers["x-content-type-options"] == "nosniff"
     assert http_request(f"{origin}/ui/session", **auth)[0] == 200
-    for path in ("session", "feed", "plots/", "plots/individual-progress", "plots/individual-progress/ws"):
+    for path in ("session", "feed", "plots/"):
         assert http_request(f"{origin}/ui/{path}")[0] == 401
         assert http_request(f"{origin}/ui/{path}", Origin="https://evil.example", **auth)[0] == 403
         assert http_request(f"{origin}/ui/{path}", Host="evil.example", **auth)[0] == 403
+    for path in ("individual-progress", "individual-progress/ws"):
+        assert http_request(f"{origin}/ui/plots/{mesh.api.clusters()[0].id}/{path}", **auth)[0] == 403, "not a ticket"
     assert http_request(cordon_url, "POST", Origin=origin)[0] == 401
     assert http_request(cordon_url, "POST", Origin="https://evil.example", **auth)[0] == 403
     assert http_request(cordon_url, "POST", **auth)[0] == 403
     assert http_request(f"{origin}/ui/v1/tokens", "POST", Origin=origin, **auth)[0] == 403
     assert not mesh.node("desk")["cordoned"]
+
+
+def test_driver_serves_plots(mesh: MeshHarness):
+    with chromium() as page, mesh.dask_client() as client:
+        failed = client.submit(int, "none", key="broken-7")
+        assert isinstance(failed.exception(60), ValueError)
+        page.goto(run_cli("ui", "--link", "--home", str(mesh.home)).stdout.strip())
+        page.get_by_role("button", name="Exceptions").click(timeout=TIMEOUT)
+        page.frame_locator("iframe[title=Exceptions]").get_by_text("broken-7").first.wait_for(timeout=TIMEOUT)
 
 
 def test_mobile_token_sign_in_and_revocation(mesh: MeshHarness):
@@ -387,9 +447,7 @@ def test_mobile_token_sign_in_and_revocation(mesh: MeshHarness):
         assert page.evaluate("document.documentElement.scrollWidth") == 320
         page.get_by_role("button", name="Back").click()
         page.get_by_role("tab", name="Plots").click()
-        page.get_by_role("button", name="Progress", exact=True).click(timeout=TIMEOUT)
-        page.frame_locator("iframe[title=Progress]").locator("canvas").first.wait_for(timeout=TIMEOUT)
-        page.get_by_role("button", name="Back").click()
+        page.get_by_text("You have no running cluster").wait_for(timeout=TIMEOUT)
         mesh.api.post("/v1/revoke", {"name": "eve"})
         page.get_by_text("The certificate of eve was revoked").wait_for(timeout=TIMEOUT)
 
@@ -403,7 +461,7 @@ def is_migratable(key: str, dask_scheduler: Any = None) -> bool:
 def test_migration_and_node_failure_shown(lab: JupyterLab, mesh: MeshHarness):
     log_in(mesh, lab.home)
     release_file = mesh.shared / "seen"
-    with chromium(width=1500) as page, mesh.dask_client() as client:
+    with chromium(width=1500) as page, mesh.dask_client(load_identity(lab.home / "user")) as client:
         page.set_default_timeout(60 * SECOND)
         lab.open(page)
         main_view = open_in_main_area(page)
@@ -440,7 +498,7 @@ def test_migration_and_node_failure_shown(lab: JupyterLab, mesh: MeshHarness):
 def test_large_mesh_table_and_map(mesh: MeshHarness):
     rows = [
         NodeRow(f"node-{number}", f"berlin/floor{number // 500}", health=Health.ALIVE, harvest=HarvestState.AVAILABLE,
-                worker=True, load=number % 100, gpus=("L4",) if number == 2 else ())
+                load=number % 100, gpus=("L4",) if number == 2 else ())
         for number in range(2000)
     ]  # fmt: skip
     snapshot = encode(FeedState(summarize_nodes(rows, 0), {row.name: row for row in rows}).snapshot()).decode()
@@ -476,7 +534,10 @@ def test_large_mesh_table_and_map(mesh: MeshHarness):
 def test_routes_require_login_and_role(lab: JupyterLab, mesh: MeshHarness):
     log_in(mesh, lab.home)
     auth = {"Authorization": f"token {lab.token}"}
-    paths = ("summary", "plots/", "plots/individual-progress")
+    paths = ("summary", "plots/")
+    mesh.dask_client(load_identity(lab.home / "user"), wait=False).close()
+    with mesh.dask_client(wait=False):
+        cluster = mesh.api.get("/v1/plots/")["cluster"]
     for path in paths:
         assert "error" not in read(f"{lab.address}computemesh/{path}", auth).decode()
         status, text = http_request(f"{lab.address}computemesh/{path}")
@@ -488,9 +549,8 @@ def test_routes_require_login_and_role(lab: JupyterLab, mesh: MeshHarness):
     assert status == 403
     assert "requires the admin role" in text
     user = DriverClient(load_identity(lab.home / "user"))
-    assert "exceptions" not in user.get("/v1/plots/")["plots"], "it shows other users' errors"
-    for path in ("individual-exceptions", "individual-exceptions/ws"):
-        with pytest.raises(RequestRejectedError, match="Only administrators"):
+    for path in (f"?cluster={cluster}", f"{cluster}/individual-progress", f"{cluster}/individual-progress/ws"):
+        with pytest.raises(RequestRejectedError, match="You have no cluster"):
             user.get(f"/v1/plots/{path}")
     node = DriverClient(load_identity(mesh.directory / "desk" / "node"))
     for path in paths:

@@ -89,7 +89,7 @@ def forever(release_file: str) -> str:
 
 async def test_topic_subscriptions(shared_cluster: MeshHarness, tmp_path):
     identity = shared_cluster.login("viewer", tmp_path)
-    connection = await connect_feed(identity)
+    connection = await connect_feed(shared_cluster.api.identity)
     await connection.write_message(
         encode(Subscribe(topics=("jobs", "running", "failures", "savings", "node:desk", "no")))
     )
@@ -115,10 +115,10 @@ async def test_topic_subscriptions(shared_cluster: MeshHarness, tmp_path):
         assert stages["len"]["dependencies"] == ["forever"]
         assert stages["forever"]["tasks"]["running"] == stages["len"]["tasks"]["waiting"] == 1
         post = DriverClient(identity).post
-        with pytest.raises(RequestRejectedError, match="does not belong to viewer"):
+        with pytest.raises(RequestRejectedError, match="No task key starts with"):
             await asyncio.to_thread(post, "/v1/stop", {"key": future.key})
         response = await asyncio.to_thread(shared_cluster.api.post, "/v1/stop", {"key": future.key})
-        assert response == {"key": future.key, "node": row["node"]}
+        assert response == {name: row[name] for name in ("key", "node", "cluster", "user")}
         with pytest.raises(TaskInterruptedError):
             await asyncio.to_thread(dependent.result, 30)
     await read_until(lambda: {"savings", "failures", "node:desk", "no"} <= topics.keys())
@@ -134,6 +134,23 @@ def print_and_fail(topic: str, release_file: str) -> str:
     path = wait_for_file(release_file)
     print("resumed")
     raise ValueError(path)
+
+
+async def assert_work_is_private(viewer: Identity, user: str, secret: str) -> None:
+    """Check that `viewer` sees the slots of `user` on desk, but that no topic contains `secret`."""
+    names = ("clusters", "jobs", "running", "failures", "node:desk")
+    feed, topics = await connect_feed(viewer), {}
+    await feed.write_message(encode(Subscribe(topics=names)))
+    async with asyncio.timeout(30):
+        while len(topics) < len(names):
+            text = await feed.read_message()
+            assert secret not in text
+            if isinstance(message := decode(text, FeedMessage), FeedTopic):
+                assert not message.error
+                topics[message.topic] = message.data
+    feed.close()
+    assert user in [cluster["user"] for cluster in topics["clusters"]["clusters"]]
+    assert user in [allocation["user"] for allocation in topics["node:desk"]["allocations"]]
 
 
 async def test_task_details_and_controls(shared_cluster: MeshHarness, tmp_path):
@@ -153,15 +170,19 @@ async def test_task_details_and_controls(shared_cluster: MeshHarness, tmp_path):
 
     release_file = shared_cluster.shared / "fail-now"
     with shared_cluster.dask_client(load_identity(tmp_path / "ada" / "user")) as client:
-        placement = {"workers": [shared_cluster.node("desk")["worker"]]}
+        placement = {"workers": ["desk"]}
         with dask.annotate(executor="process"):
             future = client.submit(print_and_fail, output_topic(client.id), str(release_file), **placement, pure=False)
         payload = await read_until("running", lambda data: any(row["cpu"] is not None for row in data["tasks"]))
         (row,) = payload.data["tasks"]
         assert (row["user"], row["duty_cycle"], row["memory"] > 10**6) == ("ada", 1.0, True)
-        with pytest.raises(RequestRejectedError, match="does not belong to eve"):
-            await post(eve, "pause", key=future.key)
-        assert await post(ada, "pause", key=future.key) == {"key": future.key, "node": "desk"}
+        for path in ("pause", "why", "task", "details/task", "details/stage"):
+            with pytest.raises(RequestRejectedError, match="You have no cluster"):
+                await post(eve, path, key=future.key, name=future.key, cluster=row["cluster"])
+        await assert_work_is_private(eve, "ada", "print_and_fail")
+        assert (await post(ada, "why", key=future.key))["chosen"]["node"] == "desk"
+        assert (await post(shared_cluster.api.identity, "task", key=future.key))["cluster"] == row["cluster"]
+        assert (await post(ada, "pause", key=future.key))["node"] == "desk"
         await read_until("running", lambda data: data["tasks"] and data["tasks"][0]["duty_cycle"] == 0)
         page = await read_until("node:desk", lambda data: data["tasks"] and data["processes"])
         assert "worker" in {process["role"] for process in page.data["processes"]}
@@ -171,20 +192,17 @@ async def test_task_details_and_controls(shared_cluster: MeshHarness, tmp_path):
         await post(ada, "resume", key=future.key)
 
         details = await post(ada, "details/task", name=future.key)
-        assert (details["log"], details["state"], details["is_owner"]) == ("half way\n", "processing", True)
+        assert (details["log"], details["state"]) == ("half way\n", "processing")
         assert details["excluded"] or details["eligible"]
         assert details["running"]["memory"] > 10**6
-        assert await post(ada, "details/titles", name="mine") == {}, "no notebook sent it"
         release_file.touch()
         with pytest.raises(ValueError, match="fail-now"):
             await asyncio.to_thread(future.result, 30)
         details = await post(ada, "details/task", name=future.key)
         assert "in print_and_fail" in details["traceback"]
         assert details["log"] == "half way\nresumed\n"
-        redacted = await post(eve, "details/task", name=future.key)
-        assert (redacted["log"], redacted["traceback"], redacted["is_owner"]) == ("", "", False)
         jobs = await read_until("jobs", lambda data: data["jobs"] and data["jobs"][0]["tasks"]["failed"])
-        (task,) = (await post(eve, "details/stage", name=f"{jobs.data['jobs'][0]['id']} print_and_fail"))["tasks"]
+        (task,) = (await post(ada, "details/stage", name=f"{jobs.data['jobs'][0]['id']} print_and_fail"))["tasks"]
         assert (task["key"], task["state"], task["node"]) == (future.key, "failed", "desk")
 
         with dask.annotate(executor="process"):
@@ -193,6 +211,7 @@ async def test_task_details_and_controls(shared_cluster: MeshHarness, tmp_path):
         await post(ada, "kill", key=second.key)
         with pytest.raises(TaskInterruptedError):
             await asyncio.to_thread(second.result, 30)
+        await assert_work_is_private(eve, "ada", "print_and_fail")
     texts = [event["text"] for event in shared_cluster.events() if event["kind"].startswith("task-")]
     for prefix in ("ada paused", "ada throttled", "ada resumed", "ada killed"):
         assert any(text.startswith(prefix) for text in texts), texts
