@@ -17,7 +17,7 @@ from computemesh.driver.allocation.allocator import Assignment, ClusterClaim, No
 from computemesh.driver.allocation.quotas import get_quotas
 from computemesh.driver.clusters.cluster import Allocation, Cluster, NodeFailure
 from computemesh.driver.clusters.service import ClusterService
-from computemesh.driver.nodes.reachability import probe_until_reachable, probe_worker
+from computemesh.driver.nodes.reachability import probe_until_reachable
 from computemesh.exceptions import RequestRejectedError
 from computemesh.models.clusters import AllocationState, AllocationStatus
 from computemesh.models.node import HarvestState, Health, Node
@@ -65,6 +65,7 @@ class AllocationService:
         self._usage: dict[str, float] = {}
         """Decayed slot seconds by user."""
         self._usage_updated_at = time.monotonic()
+        self._previous: Assignment | None = None
         self._probes: dict[tuple[str, str], asyncio.Task[None]] = {}
         self._awaiting_heartbeat = set(self._events.state.nodes) if self._events.state.clusters else set()
         """Nodes without a heartbeat since a driver restart. An adopted scheduler must not be told they are dead."""
@@ -187,12 +188,15 @@ class AllocationService:
             offered = {offer.name for offer in offers}
             claims = [self._build_claim(cluster, offered) for cluster in clusters]
             quotas = get_quotas(self._events.state)
-            assignment = await asyncio.to_thread(allocate, offers, claims, quotas, dict(self._usage))
-            for cluster in clusters:
-                if self._clusters.find(cluster.id) is cluster:
-                    self._apply(cluster, assignment, offers)
+            assignment = await asyncio.to_thread(allocate, offers, claims, quotas, dict(self._usage), self._previous)
+            self._previous = assignment
+            with self._events.transaction():
+                for cluster in clusters:
+                    if self._clusters.find(cluster.id) is cluster:
+                        self._apply(cluster, assignment, offers)
         nodes = self._get_nodes()
-        self._release_allocations({node.name: node for node in nodes})
+        with self._events.transaction():
+            self._release_allocations({node.name: node for node in nodes})
         self._sync_agents()
         self._sync_schedulers(nodes)
 
@@ -203,7 +207,10 @@ class AllocationService:
         self._usage = {user: usage * decay for user, usage in self._usage.items() if usage > 1e-3}
         for cluster in self._clusters.list():
             if cluster.demand.demand:
-                slots = sum(allocation.slots for allocation in cluster.allocations.values())
+                # A grant that waits for another user's task is not usage. Otherwise it would return to that user
+                # before the grace period ends.
+                statuses = map(cluster.get_status, cluster.allocations)
+                slots = sum(max(status.slots, status.running) for status in statuses)
                 self._usage[cluster.user] = self._usage.get(cluster.user, 0.0) + slots * elapsed
 
     def _build_claim(self, cluster: Cluster, offered: set[str]) -> ClusterClaim:
@@ -283,13 +290,15 @@ class AllocationService:
 
     def _start_allocation(self, cluster: Cluster, node: str) -> Allocation:
         text = f"{cluster.user} got a worker on {node} for cluster {cluster.id}"
-        cluster.record_event("allocation-started", text, node)
+        cluster.record_event("allocation-started", text, node, actor=cluster.user)
         allocation = cluster.allocations[node] = Allocation()
         return allocation
 
     def _end_allocation(self, cluster: Cluster, node: str, reason: str) -> None:
         del cluster.allocations[node]
-        cluster.record_event("allocation-ended", f"Cluster {cluster.id} left {node}: {reason}", node)
+        cluster.record_event(
+            "allocation-ended", f"Cluster {cluster.id} left {node}: {reason}", node, actor=cluster.user
+        )
 
     def _handle_failure(self, cluster: Cluster, node: str, reason: str) -> None:
         cluster.failed_nodes[node] = NodeFailure(reason, time.monotonic())
@@ -355,7 +364,7 @@ class AllocationService:
                 self._changed.set()
             return True
 
-        probe = partial(probe_worker, cluster.authority_pem, address)
+        probe = partial(cluster.probe_worker, address)
         task = self._probes[key] = asyncio.create_task(probe_until_reachable(probe, handle_result))
         task.add_done_callback(lambda _: self._probes.pop(key) if self._probes.get(key) is task else None)
 

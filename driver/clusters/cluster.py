@@ -7,6 +7,7 @@ import contextlib
 import logging
 import math
 import shutil
+import ssl
 import time
 from collections import deque
 from collections.abc import Callable, Iterable
@@ -21,6 +22,7 @@ from computemesh.driver.clusters.node_views import NodeOverlay, NodeViews
 from computemesh.driver.clusters.process import SchedulerSockets
 from computemesh.driver.clusters.sandboxes import SchedulerSandboxes
 from computemesh.driver.clusters.supervisor import SchedulerCallbacks, SchedulerStartError, SchedulerSupervisor
+from computemesh.driver.nodes.reachability import probe_worker
 from computemesh.driver.nodes.registry import ConnectedAgents
 from computemesh.driver.nodes.service import NodeService
 from computemesh.driver.state.event_kinds import resolve_scheduler_kind
@@ -49,7 +51,7 @@ from computemesh.protocol.scheduler import (
     TransferRequest,
     WorkerUpdate,
 )
-from computemesh.security.certificates import Role, certificate_pem
+from computemesh.security.certificates import MeshSSLContext, Role
 from computemesh.security.cluster_authority import ClusterAuthority
 from computemesh.security.credentials import write_private
 
@@ -144,6 +146,7 @@ class Cluster:
         self.requested_environment = record.environment
         """Differs from the recorded environment until the scheduler has the added packages."""
         self._error = self._progress = ""
+        self._probe_context: ssl.SSLContext | None = None
         self._views = NodeViews({})
         self._logs: deque[str] = deque(maxlen=MAX_LOG_LINES)
         self._event_limiter = RateLimiter(MAX_EVENTS_PER_MINUTE)
@@ -165,11 +168,6 @@ class Cluster:
     def plots_socket(self) -> Path:
         """The Unix socket of the Dask dashboard."""
         return self.supervisor.sockets.plots
-
-    @property
-    def authority_pem(self) -> str:
-        """The certificate of the cluster's CA."""
-        return certificate_pem(self._authority.certificate).decode()
 
     @property
     def in_use(self) -> bool:
@@ -217,6 +215,15 @@ class Cluster:
         """Issue a certificate to a holder that reaches the driver at `host`, by default its advertised address."""
         address = "tls://" + format_address(host or self._context.host, self._context.port)
         return self._authority.issue(role, name, address, self.certificate_lifetime)
+
+    async def probe_worker(self, address: str) -> str:
+        """Return why the driver cannot connect to a worker of this cluster, or an empty string."""
+        if self._probe_context is None:
+            credentials = self.issue_credentials(Role.DRIVER, "driver")
+            file = self._directory / "probe.pem"
+            write_private(file, (credentials.key + credentials.certificate + credentials.authority).encode())
+            self._probe_context = MeshSSLContext.from_files(ssl.PROTOCOL_TLS_CLIENT, file, file, file)
+        return await probe_worker(self._probe_context, address)
 
     async def request(
         self, method: str, argument: str = "", timeout: float = 10.0, seconds: float = 0, node: str = ""
@@ -274,7 +281,7 @@ class Cluster:
 
     def configure_scheduler(self) -> None:
         """Send the scheduler a new certificate, the revoked nodes and the digest of its environment."""
-        self.configured_at = time.monotonic()
+        self.configured_at, self._probe_context = time.monotonic(), None
         self.supervisor.send(
             ConfigureScheduler(
                 user=self.user,
@@ -317,7 +324,8 @@ class Cluster:
     def record_untrusted_event(self, kind: str, text: str, node: str, data: dict[str, object]) -> None:
         """Record an event from the scheduler or a worker, unless the cluster has caused too many or it is too large."""
         if len(text) + len(repr(data)) <= MAX_EVENT_SIZE and self._event_limiter.acquire("", time.monotonic()):
-            self.record_event(kind, text, node if node in self._context.events.state.nodes else "", **data)
+            known_node = node if node in self._context.events.state.nodes else ""
+            self.record_event(kind, text, known_node, **{**data, "actor": self.user})
 
     def _build_overlay(self, node: str, allocation: Allocation) -> NodeOverlay:
         status = self.get_status(node)

@@ -138,9 +138,11 @@ class ClusterService:
         """Remove a cluster at once. Its processes are stopped in the background."""
         if self._clusters.pop(cluster.id, None) is None:
             return
-        for node in cluster.allocations:
-            cluster.record_event("allocation-ended", f"Cluster {cluster.id} left {node}: it was stopped", node)
-        cluster.record_event("cluster-stopped", f"Cluster {cluster.id} of {cluster.user} was stopped: {reason}")
+        with self.context.events.transaction():
+            for node in cluster.allocations:
+                text = f"Cluster {cluster.id} left {node}: it was stopped"
+                cluster.record_event("allocation-ended", text, node, actor=cluster.user)
+            cluster.record_event("cluster-stopped", f"Cluster {cluster.id} of {cluster.user} was stopped: {reason}")
         self._stopped_scheduler_starts += cluster.scheduler_starts
         self._stop_reasons[cluster.id] = cluster.user, reason
         if len(self._stop_reasons) > MAX_STOP_REASONS:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import ssl
 from collections.abc import Awaitable, Callable
 
@@ -14,15 +13,8 @@ PROBE_TIMEOUT = 5.0
 RETRY_INTERVAL = 5.0
 
 
-async def probe_worker(authority: str, address: str, timeout: float = PROBE_TIMEOUT) -> str:
-    """Connect to ``tls://host:port``. Return an error message, or an empty string on success.
-
-    `authority` is the certificate of the cluster's CA. In TLS 1.3 a client completes its handshake before the server
-    checks the client's certificate, so the probe needs none.
-    """
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname = False
-    context.load_verify_locations(cadata=authority)
+async def probe_worker(context: ssl.SSLContext, address: str, timeout: float = PROBE_TIMEOUT) -> str:
+    """Connect to ``tls://host:port``. Return an error message, or an empty string on success."""
     try:
         host, port = parse_address(address.removeprefix("tls://"))
         async with asyncio.timeout(timeout):
@@ -33,9 +25,8 @@ async def probe_worker(authority: str, address: str, timeout: float = PROBE_TIME
         return error.strerror or str(error)
     except (ComputeMeshError, ValueError):
         return "its address is invalid"
-    writer.close()
-    with contextlib.suppress(OSError):
-        await writer.wait_closed()
+    # A failed TLS shutdown leaves an error in OpenSSL's queue, which would then break another connection.
+    writer.transport.abort()
     return ""
 
 

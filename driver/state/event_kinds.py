@@ -37,6 +37,8 @@ NODE_EVENTS = SECURITY_EVENTS | {
     "upgrade-ready", "upgrade-applied", "upgrade-declined", "upgrade-failed",
 }
 # fmt: on
+REPORTED_KINDS = SCHEDULER_EVENTS | NODE_EVENTS | {"node-event", "worker-joined", "worker-left", "worker-unreachable"}
+"""Kinds that a node, a scheduler or a worker can cause at any rate."""
 KNOWN_KINDS = STATE_CHANGES | DRIVER_EVENTS | SCHEDULER_EVENTS | NODE_EVENTS
 
 _KIND_PATTERN = re.compile(r"[a-z0-9-]{1,64}")

@@ -93,7 +93,7 @@ class EventLog:
     def subscribe(self, callback: Callable[[JournalRecord], None]) -> Callable[[], None]:
         """Call `callback` with each new record. Return a function that unsubscribes.
 
-        Callbacks run in subscription order, so the scheduler gets certificate changes before any client connection.
+        Callbacks run in subscription order.
         """
         self._subscribers[callback] = None
         return lambda: self._subscribers.pop(callback, None)

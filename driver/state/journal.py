@@ -15,7 +15,7 @@ from sqlalchemy.exc import SQLAlchemyError
 
 from computemesh.driver.state import schema
 from computemesh.driver.state.errors import IncompatibleSchemaError, incompatible_journal_error, unusable_journal_error
-from computemesh.driver.state.event_kinds import KNOWN_KINDS, STATE_CHANGES
+from computemesh.driver.state.event_kinds import KNOWN_KINDS, REPORTED_KINDS, STATE_CHANGES
 from computemesh.driver.state.model import ClusterState, JournalRecord
 from computemesh.driver.state.store import StateStore, get_cause
 from computemesh.exceptions import DriverError
@@ -176,7 +176,14 @@ class Journal:
             connection.execute(sa.delete(schema.snapshot))
             connection.execute(sa.insert(schema.snapshot), row)
         self._snapshot_sequence = sequence
-        self.store.delete(schema.records, schema.records.c.sequence <= sequence - self._max_records)
+        # Separate limits, so that a flood of reports from nodes or schedulers cannot displace the audit records.
+        columns = schema.records.c
+        for selection in (columns.kind.in_(REPORTED_KINDS), columns.kind.not_in(REPORTED_KINDS)):
+            newest = sa.select(columns.sequence).where(selection, columns.sequence <= sequence)
+            with self.store.read() as connection:
+                last = connection.scalar(newest.order_by(columns.sequence.desc()).offset(self._max_records).limit(1))
+            if last is not None:
+                self.store.delete(schema.records, selection, columns.sequence <= last)
 
     def prune(self, before: float) -> None:
         """Delete the records that the snapshot covers and that are older than `before` (seconds since the epoch)."""

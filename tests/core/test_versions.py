@@ -19,43 +19,43 @@ DRIVER = Versions("1.4.2", "2026.8.0", "3.11", 1)
 
 
 @pytest.mark.parametrize(
-    ("peer", "connects", "runs_tasks", "message"),
+    ("peer", "message"),
     [
-        ({}, True, True, ""),
-        ({"computemesh": "1.4.0"}, True, True, ""),
-        ({"computemesh": "1.3.9"}, True, True, ""),
-        ({"computemesh": "1.5.0rc1"}, True, True, ""),
-        ({"computemesh": "1.2.9"}, False, False, "1.2.9 is incompatible with the driver's 1.4.2"),
-        ({"computemesh": "1.6.0"}, False, False, "1.6.0 is incompatible with the driver's 1.4.2"),
-        ({"computemesh": "2.4.2"}, False, False, "2.4.2 is incompatible with the driver's 1.4.2"),
-        ({"computemesh": ""}, False, False, "is incompatible"),
-        ({"protocol": 2}, False, False, "Protocol version 2 does not match the driver's 1"),
-        ({"python": "3.12"}, False, False, "Use Python 3.11"),
-        ({"distributed": "2026.3.0"}, True, False, "Install distributed==2026.8.0"),
+        ({}, ""),
+        ({"computemesh": "1.4.0"}, ""),
+        ({"computemesh": "1.3.9"}, ""),
+        ({"computemesh": "1.5.0rc1"}, ""),
+        ({"computemesh": "1.2.9"}, "1.2.9 is incompatible with the driver's 1.4.2"),
+        ({"computemesh": "1.6.0"}, "1.6.0 is incompatible with the driver's 1.4.2"),
+        ({"computemesh": "2.4.2"}, "2.4.2 is incompatible with the driver's 1.4.2"),
+        ({"computemesh": ""}, "is incompatible"),
+        ({"protocol": 2}, "Protocol version 2 does not match the driver's 1"),
+        ({"python": "3.12"}, ""),
+        ({"distributed": "2026.3.0"}, ""),
     ],
 )
-def test_check_versions(peer, connects, runs_tasks, message):
+def test_check_versions(peer, message):
     mismatch = check_versions(replace(DRIVER, **peer), DRIVER)
-    assert (not mismatch.text or mismatch.upgradable, not mismatch.text) == (connects, runs_tasks)
-    assert message in mismatch.text
+    assert bool(mismatch) == bool(message)
+    assert message in mismatch
 
 
 def test_same_version_is_compatible():
-    assert not check_versions(local_versions(), local_versions()).text
+    assert not check_versions(local_versions(), local_versions())
 
 
 def test_old_protocol_is_rejected():
-    mismatch = check_versions(replace(local_versions(), protocol=1), local_versions())
-    assert mismatch.text
-    assert not mismatch.upgradable
+    assert check_versions(replace(local_versions(), protocol=1), local_versions())
 
 
 RECORDED_MESSAGES = """
-{"op":"hello","version":3,"incarnation":7,"info":{"name":"desk","hostname":"desk.example","os":"Linux 6.1","architecture":"x86_64","python":"3.11","computemesh":"0.1.0","distributed":"2026.8.0","cores":4.0,"cpus":8,"ram":8000000000,"cpu_model":"AMD EPYC","core_speed":31.5,"gpus":[{"name":"NVIDIA A100","vram":42949672960}],"cuda":[12,4],"site":"london/floor2","pools":["night"],"dedicated":false,"owner":"","priority":"","sandbox":"","packages":{"numpy":"2.1.0"}}}
-{"op":"heartbeat","sequence":3,"samples":[{"time":1765000000.0,"cpu":12.5,"cpu_mesh":0.0,"ram_free":4000000000,"disk_free":null,"disk_read":null,"disk_write":null,"net_in":null,"net_out":null,"gpus":[{"vram_free":40000000000,"load":3.0,"temperature":41.0}],"battery":null,"charging":null,"temperature":null,"input_age":null,"users":[],"sequence":0,"seconds":0.0,"available":false}],"harvest":"available","reason":"Lent: nobody is here.","task_allowlist":{"users":["ada"],"pools":null,"executors":null},"network":{"round_trip":0.002,"throughput":940000000.0},"worker":"tls://10.0.0.7:41234"}
+{"op":"hello","version":4,"incarnation":7,"info":{"name":"desk","hostname":"desk.example","os":"Linux 6.1","architecture":"x86_64","python":"3.11","computemesh":"0.1.0","distributed":"2026.8.0","cores":4.0,"cpus":8,"ram":8000000000,"cpu_model":"AMD EPYC","core_speed":31.5,"gpus":[{"name":"NVIDIA A100","vram":42949672960}],"cuda":[12,4],"site":"london/floor2","pools":["night"],"dedicated":false,"owner":"","priority":"","sandbox":"","packages":{"numpy":"2.1.0"}}}
+{"op":"heartbeat","sequence":3,"samples":[{"time":1765000000.0,"cpu":12.5,"cpu_mesh":0.0,"ram_free":4000000000,"disk_free":null,"disk_read":null,"disk_write":null,"net_in":null,"net_out":null,"gpus":[{"vram_free":40000000000,"load":3.0,"temperature":41.0}],"battery":null,"charging":null,"temperature":null,"input_age":null,"users":[],"sequence":0,"seconds":0.0,"available":false}],"harvest":"available","reason":"Lent: nobody is here.","task_allowlist":{"users":["ada"],"pools":null,"executors":null},"network":{"round_trip":0.002,"throughput":940000000.0},"allocations":[{"cluster":"ada-1f","state":"running","worker":"tls://10.0.0.7:41234","slots":2,"running":1}]}
 {"op":"node-event","kind":"worker-died","text":"the worker was killed","data":{"code":9}}
 {"op":"leaving","reason":"the agent was stopped"}
-{"op":"welcome","scheduler":"tls://10.0.0.1:8791","heartbeat_interval":2.0,"allowlist":{"op":"allowlist","valid":{},"revoked":[7]},"rules":{"default":{"idle-after":"10 min"}}}
+{"op":"welcome","heartbeat_interval":2.0,"allowlist":{"op":"allowlist","valid":{},"revoked":[7]},"rules":{"default":{"idle-after":"10 min"}}}
+{"op":"configure-allocation","user":"ada","credentials":{"cluster":"ada-1f","scheduler":"tls://10.0.0.1:8791","authority":"A","certificate":"C","key":"K"},"environment":{"python":"3.12","packages":[{"name":"numpy","version":"2.1.0"}]},"revoked_nodes":{"rack":1765000000.0}}
+{"op":"set-allocations","slots":{"ada-1f":2},"grace_period":120.0,"stopped":["bob-2e"]}
 {"op":"policy-update","rules":{"ceiling":{"min-battery":"70 %"}}}
 {"op":"heartbeat-ack","sequence":3,"unschedulable_reasons":["is cordoned"],"persisted_sequence":2}
 {"op":"allowlist","valid":{"9f86":"desk"},"revoked":[7,8],"incremental":false}
@@ -63,7 +63,7 @@ RECORDED_MESSAGES = """
 """  # noqa: E501
 """Messages recorded from version 0.1.0. Rolling upgrades depend on them: edit only if `PROTOCOL_VERSION` changes."""
 LINES = RECORDED_MESSAGES.strip().splitlines()
-MAPPING_FIELDS = {"rules", "packages", "data", "valid"}
+MAPPING_FIELDS = {"rules", "packages", "data", "valid", "slots", "revoked_nodes"}
 """Fields whose values are mappings with arbitrary keys."""
 
 
@@ -78,7 +78,10 @@ def map_structs(value: Any, change: Callable[[dict[str, Any]], dict[str, Any]]) 
         return [map_structs(item, change) for item in value]
     if isinstance(value, dict):
         return change(
-            {key: item if key in MAPPING_FIELDS else map_structs(item, change) for key, item in value.items()}
+            {
+                key: item if key in MAPPING_FIELDS and not isinstance(item, list) else map_structs(item, change)
+                for key, item in value.items()
+            }
         )
     return value
 
@@ -115,6 +118,8 @@ REQUIRED_FIELDS = {
     "text",
 }
 REQUIRED_FIELDS |= {"reason", "scheduler", "heartbeat_interval", "rules"}
+REQUIRED_FIELDS |= {"user", "credentials", "cluster", "authority", "certificate", "key", "environment", "python"}
+REQUIRED_FIELDS |= {"slots", "grace_period"}
 """Fields that every version sends. All other fields need a default."""
 
 

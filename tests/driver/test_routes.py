@@ -34,7 +34,7 @@ async def test_routes(tmp_path):
 async def test_node_event_data_needs_admin(tmp_path, role, data):
     driver = create_driver(ListenConfig(tmp_path, "127.0.0.1", 8790, 8791), datetime.datetime.now(datetime.UTC))
     driver.events.record("node-enrolled", "", "desk", address="10.0.0.1", digest="secret")
-    handler = Mock(nodes=driver.nodes, events=driver.events, peer=Mock(role=role))
+    handler = Mock(nodes=driver.nodes, events=driver.events, peer=Mock(role=role), add_allocations=lambda node: node)
     NodeHandler.get(handler, "desk")
     await driver.stop()
     [event] = handler.write_json.call_args.args[0]["events"]

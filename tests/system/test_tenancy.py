@@ -26,7 +26,6 @@ from computemesh.node_agent.control_server import send_command
 from computemesh.security.credentials import Identity
 from computemesh.security.dask_tls import ClusterSecurity, save_cluster_credentials
 from computemesh.testing import MeshHarness, is_alive, run_cli, wait_for
-from tests.core.security.test_peer_verification import Exploit
 from tests.system.conftest import new_cluster, wait_for_file
 
 
@@ -136,8 +135,18 @@ def test_other_users_files_and_keys_are_hidden(harness, alice, bob):
     assert list(bob.client.run(find_readable, paths).values()) == [[]]
 
 
+class Exploit:
+    def __reduce__(self):
+        return exec, ("import os; os.environ['EXPLOITED'] = 'yes'", {})
+
+
 def test_foreign_certificates_run_no_code(harness, alice, bob):
-    exploit = Exploit(harness.shared / "unpickled")
+    def exploited():
+        return [
+            alice.client.run_on_scheduler(os.getenv, "EXPLOITED"),
+            *alice.client.run(os.getenv, "EXPLOITED").values(),
+        ]
+
     own = bob.client.security.tls_client_key
     node = harness.get_home("desk") / "node"
     certificates = [
@@ -151,7 +160,7 @@ def test_foreign_certificates_run_no_code(harness, alice, bob):
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
         context.load_cert_chain(*certificate)
-        handshake = {"extra": ToPickle(exploit)}
+        handshake = {"extra": ToPickle(Exploit())}
         comm = await connect(address, ssl_context=context, server_hostname=alice.cluster, handshake_overrides=handshake)
         comm.abort()
 
@@ -160,9 +169,10 @@ def test_foreign_certificates_run_no_code(harness, alice, bob):
         for certificate in certificates:
             with pytest.raises((CommClosedError, OSError)), dask.config.set({"distributed.comm.timeouts.connect": 2}):
                 asyncio.run(attack(address, certificate))
-    assert not exploit.path.exists()
-    asyncio.run(attack(addresses[0], [alice.client.security.tls_client_key]))
-    wait_for(exploit.path.exists, "the control, which uses Alice's own certificate")
+    assert exploited() == [None, None]
+    for address in addresses:
+        asyncio.run(attack(address, [alice.client.security.tls_client_key]))
+    wait_for(lambda: exploited() == ["yes", "yes"], "the control, which uses Alice's own certificate")
 
 
 def test_cluster_certificate_is_not_a_login(harness, bob, tmp_path):

@@ -51,7 +51,7 @@ def test_renewal_at_half_life_or_new_address(tmp_path):
 
 def test_driver_renews_local_certificates(tmp_path):
     driver = create_driver(ListenConfig(tmp_path, "127.0.0.1", 8790, 8791), NOW)
-    before = {name: (tmp_path / name / "own.crt").read_bytes() for name in ("driver", "admin", "scheduler")}
+    before = {name: (tmp_path / name / "own.crt").read_bytes() for name in ("driver", "admin")}
     assert driver.auth.renew_local_identities(NOW) == []
     driver.auth.renew_local_identities(NOW + datetime.timedelta(days=200))
     for name, old in before.items():

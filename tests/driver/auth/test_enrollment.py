@@ -81,19 +81,9 @@ def make_state(*tokens):
         (make_request(token="zzz.secret"), 403, "not known"),
         (make_request(token=""), 403, "not known"),
         (
-            make_request(versions=Versions("0.1.0", "2026.8.0", "3.12")),
-            426,
-            "Python 3.12 does not match the driver's 3.11",
-        ),
-        (
             make_request(versions=Versions("0.3.0", "2026.8.0", "3.11")),
             426,
             "computemesh 0.3.0 is incompatible with the driver's 0.1.0",
-        ),
-        (
-            make_request(versions=Versions("0.1.0", "2025.1.0", "3.11")),
-            426,
-            "distributed 2025.1.0 does not match the driver's 2026.8.0",
         ),
         (make_request(time=NOW + 7200), 409, "7200 s ahead of the driver's"),
         (make_request(time=NOW - 7200), 409, "7200 s behind the driver's"),

@@ -14,8 +14,7 @@ from computemesh.driver.auth.service import AuthConfig, AuthService
 from computemesh.driver.state.event_log import EventLog
 from computemesh.driver.state.recovery import JOURNAL_FILE, open_journal
 from computemesh.exceptions import AuthenticationError
-from computemesh.protocol.scheduler import DelegateRequest
-from computemesh.security.certificates import Peer, Role, create_csr, generate_key
+from computemesh.security.certificates import Role
 
 
 @pytest.fixture
@@ -56,18 +55,3 @@ def test_request_after_expiry_refused(auth, clock):
     clock.return_value += lifetime + 1
     with pytest.raises(AuthenticationError, match="expired"):
         auth.authenticate(peer)
-
-
-def test_revoking_node_revokes_delegations(auth):
-    def delegate(node):
-        return auth.delegate(DelegateRequest(user="bob", node=node, key="task", request=request))
-
-    bob, _ = sign_in(auth, "bob")
-    request = create_csr(generate_key(), "task").decode()
-    for node in ("desk", "rack"):
-        auth.renew(Peer(Role.NODE, node, 0), request, "")
-    on_desk, on_rack = delegate("desk"), delegate("rack")
-    revoked = auth.revoke("desk", "admin")
-    assert int(on_desk.serial) in revoked
-    assert {int(on_rack.serial), bob.serial}.isdisjoint(revoked)
-    assert "desk is no longer in this mesh" in delegate("desk").error

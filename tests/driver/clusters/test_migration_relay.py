@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from computemesh.driver.scheduler.migration_relay import MigrationRelay
+from computemesh.driver.clusters.migration_relay import MigrationRelay
 from computemesh.protocol.agent import MigrationResolved, MigrationStatus, PrepareMigration, StartMigration
 from computemesh.protocol.base import Message
 from computemesh.protocol.scheduler import MigrationRequest, MigrationStatusRelay, ResolveMigrationRequest
@@ -17,7 +17,9 @@ class FakePeers:
         self.connected = set(connected)
         self.to_agents: list[tuple[str, Message]] = []
         self.to_scheduler: list[MigrationStatusRelay] = []
-        self.relay = MigrationRelay(lambda name: f"{name}:1", self.send, self.to_scheduler.append)
+        self.relay = MigrationRelay(
+            "c", lambda name: f"{name}:1", self.send, self.to_scheduler.append, {"a", "b"}.__contains__
+        )
 
     def send(self, node: str, message: Message) -> bool:
         if node in self.connected:
@@ -29,10 +31,12 @@ def test_target_is_notified_first() -> None:
     peers = FakePeers("a", "b")
     peers.relay.handle_scheduler_message(REQUEST)
     assert peers.to_agents == [
-        ("b", PrepareMigration(transfer_id="t", name="m-1", source="a")),
-        ("a", StartMigration(transfer_id="t", name="m-1", destination="b:1")),
+        ("b", PrepareMigration(cluster="c", transfer_id="t", name="m-1", source="a")),
+        ("a", StartMigration(cluster="c", transfer_id="t", name="m-1", destination="b:1")),
     ]
-    peers.relay.handle_agent_status("b", MigrationStatus(transfer_id="t", phase="arrived", data={"downtime": 0.5}))
+    peers.relay.handle_agent_status(
+        "b", MigrationStatus(cluster="c", transfer_id="t", phase="arrived", data={"downtime": 0.5})
+    )
     assert peers.to_scheduler == [
         MigrationStatusRelay(transfer_id="t", node="b", phase="arrived", data={"downtime": 0.5})
     ]
@@ -54,4 +58,4 @@ def test_resolution_is_sent_on_reconnect() -> None:
     peers.connected.add("a")
     peers.relay.flush_pending("a")
     peers.relay.flush_pending("a")
-    assert peers.to_agents == [("a", MigrationResolved(transfer_id="t", resume=True))]
+    assert peers.to_agents == [("a", MigrationResolved(cluster="c", transfer_id="t", resume=True))]

@@ -54,7 +54,7 @@ class FakeDriver:
         self._replies, self._drains = replies, drains
         self._listeners: list[Callable[[JournalRecord], None]] = []
         self.events: list[JournalRecord] = []
-        self.desk = NodeRuntime(SampleHistory(0), connected=True, worker="tls://a", registered_worker="tls://a")
+        self.desk = NodeRuntime(SampleHistory(0), connected=True)
         self.registry = self
 
     def runtime(self, name: str) -> NodeRuntime:
@@ -81,6 +81,9 @@ class FakeDriver:
         if reply:
             self.record(reply, "agent reply", name)
         return bool(reply)
+
+    def describe_node(self, name: str) -> list[object]:
+        return []
 
     async def evacuate(self, name: str, timeout: float) -> None:
         assert self.desk.rejection_reason, "the node must be unschedulable before the drain"

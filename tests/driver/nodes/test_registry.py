@@ -60,18 +60,6 @@ def test_disconnect_marks_node_suspected():
     assert [change.after for change in registry.check(1.1, 0.5)] == [Health.ALIVE]
 
 
-def test_stale_probe_is_ignored():
-    registry = NodeRegistry(HeartbeatConfig(), 10)
-    connect(registry, "a", 0.0)
-    registry.runtime("a").registered_worker = "tls://10.0.0.1:9000"
-    assert registry.record_probe("a", "tls://10.0.0.1:9000", "no answer")
-    assert registry.runtime("a").rejection_reason == "cannot be reached: no answer"
-    assert not registry.record_probe("a", "tls://10.0.0.1:8000", ""), "an earlier worker"
-    registry.mark_left("a")
-    assert not registry.record_probe("a", "tls://10.0.0.1:9000", "no answer")
-    assert registry.runtime("a").rejection_reason == "has left"
-
-
 def make_history(*samples):
     history = SampleHistory(10)
     history.extend(samples)
@@ -97,8 +85,6 @@ def test_history_is_bounded():
         {"task_allowlist": TaskAllowlist(users=("ann",))},
         {"health": Health.ALIVE},
         {"network": NetworkStats(0.1)},
-        {"worker": "tls://10.0.0.1:9000"},
-        {"speed": 2.0},
         {"migration_address": "10.0.0.1:9001"},
         {"rejection_reason": "has left"},
         {"history": make_history(Sample(2.0, cpu=90))},

@@ -14,8 +14,8 @@ from computemesh.driver.nodes.wake_on_lan import (
     Demand,
     WakeAttempt,
     WakeOnLan,
-    find_relays,
     find_sustained_demand,
+    parse_demand,
     select_nodes_to_wake,
 )
 from computemesh.exceptions import RequestRejectedError
@@ -91,19 +91,14 @@ def test_brief_demand_is_ignored():
 
 
 def test_relay_on_same_subnet():
-    awake = [
-        Node(NodeInfo("near"), worker="tls://10.1.2.9:4000"),
-        Node(NodeInfo("far"), worker="tls://10.1.3.9:4000"),
-        Node(NodeInfo("v6"), worker="tls://[fd00::1]:4000"),
-        Node(NodeInfo("away"), worker="tls://10.1.2.8:4000", health=Health.DEAD),
-        Node(NodeInfo("idle")),
-    ]
-    assert find_relays(INTERFACE, awake) == ["near"]
+    addresses = {"near": "10.1.2.9", "far": "10.1.3.9", "v6": "fd00::1", "away": "10.1.2.8"}
+    awake = [Node(NodeInfo(name), health=Health.DEAD if name == "away" else Health.ALIVE) for name in addresses]
     calls = []
     service = WakeOnLan(
         lambda: [make_sleeping("desk"), Node(NodeInfo("asleep", ram=1), health=Health.DEAD), *awake],
         lambda name, command: calls.append((name, command.interface)) or True,
-        lambda method: None,
+        addresses.__getitem__,
+        lambda: None,
         lambda *record: calls.append(record[0]),
     )
     assert service.wake("desk", "requested by ada") == "near"
@@ -122,5 +117,14 @@ def test_magic_packet():
         magic_packet("52:54:00")
 
 
-def test_relay_with_host_name_is_skipped():
-    assert find_relays(INTERFACE, [Node(NodeInfo("desk"), worker="tls://desk.example:4000")]) == []
+@pytest.mark.parametrize(
+    "response", [{}, {"kinds": 1}, {"kinds": [{"tasks": 1e999, "requirement": {}, "executor": ""}]}]
+)
+def test_invalid_demand_is_ignored(response):
+    assert parse_demand("bob", response) == []
+
+
+def test_demand_belongs_to_cluster_user():
+    kind = {"tasks": 2, "requirement": {"cpu": 4}, "executor": "", "user": "alice"}
+    [demand] = parse_demand("bob", {"kinds": [kind]})
+    assert (demand.user, demand.tasks, demand.requirement.cpu) == ("bob", 2, 4)

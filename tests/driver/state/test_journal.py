@@ -83,6 +83,14 @@ def test_snapshot_bounds_journal(journal):
     assert 100 <= len(read_all(journal)) <= 110
 
 
+def test_flood_keeps_audit_records(journal):
+    append(journal, "node-cordoned", "a")
+    for _ in range(300):
+        append(journal, "tasks-lost", "a")
+    journal.save_snapshot(journal.last_sequence, ClusterState().snapshot())
+    assert [record.kind for record in read_all(journal)] == ["node-cordoned", *100 * ["tasks-lost"]]
+
+
 def test_prune_requires_snapshot(journal):
     state = ClusterState()
     for index in range(10):
@@ -133,8 +141,8 @@ def test_reliability_decays():
     assert (reliability.clean_exits, reliability.failures) == (1.0, 0.5)
 
 
-def test_quorum_mismatch_lowers_reliability():
+def test_scheduler_cannot_lower_reliability():
     state = ClusterState()
     state.apply(JournalRecord(1, 0.0, "node-enrolled", "", "a"))
     state.apply(JournalRecord(2, 1.0, "quorum-mismatch", "", "a", {"key": "x"}))
-    assert (state.nodes["a"].reliability.clean_exits, state.nodes["a"].reliability.failures) == (0.0, 1.0)
+    assert state.nodes["a"].reliability.failures == 0.0
