@@ -124,7 +124,7 @@ class MeshCluster(Cluster):
         self._dashboard_url = ""
         self._next_widget_refresh = 0.0
         self._pid = os.getpid()
-        self._loop_runner.start()  # type: ignore[no-untyped-call]
+        self._loop_runner.start()
         self.status = Status.running
 
     @property
@@ -164,12 +164,12 @@ class MeshCluster(Cluster):
     def scheduler_info(self) -> dict[str, Any]:
         """The scheduler's description of itself and of all workers."""
         if self.status == Status.running and not self.called_from_running_loop:
-            self._scheduler_info = SchedulerInfo(self._call_scheduler("identity", n_workers=-1))
+            self._scheduler_info: dict[str, Any] = SchedulerInfo(self._call_scheduler("identity", n_workers=-1))
         return self._scheduler_info
 
     @scheduler_info.setter
     def scheduler_info(self, value: dict[str, Any]) -> None:
-        self._scheduler_info: dict[str, Any] = value
+        self._scheduler_info = value
 
     @property
     def workers(self) -> dict[str, str]:
@@ -220,6 +220,7 @@ class MeshCluster(Cluster):
         client = connect_to_cluster(self.security, self._session)
         client.cluster = self
         self._clients.add(client)
+        self._session.wait_for_first_workers()
         return client
 
     def get_other_client(self, security: ClusterSecurity) -> MeshClient:
@@ -379,7 +380,7 @@ class MeshCluster(Cluster):
                 self._session.close()
                 for callback in self.periodic_callbacks.values():
                     self._loop_runner.loop.add_callback(callback.stop)
-                self._loop_runner.stop()  # type: ignore[no-untyped-call]
+                self._loop_runner.stop()
         return NoOpAwaitable()  # `Client.shutdown` awaits the result.
 
     def shutdown(self) -> None:

@@ -470,7 +470,8 @@ def _get_task_mesh() -> Mesh | None:
         with _lock:
             if _task_mesh is None or _task_mesh.closed or _task_mesh._pid != os.getpid():
                 security = get_task_security()
-                _task_mesh = security and Mesh(_connect_task(security), address=security.scheduler_address)
+                if security is not None:
+                    _task_mesh = Mesh(_connect_task(security), address=security.scheduler_address)
             return _task_mesh
     key = worker.get_current_task()
     if getattr(_thread_state, "key", None) != key:

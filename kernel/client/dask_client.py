@@ -120,9 +120,8 @@ class MeshClient(Client):
 
     def shutdown(self) -> Any:
         """Stop the cluster and close this client. This affects every kernel that shares the cluster."""
-        if not hasattr(self.cluster, "shutdown"):
-            return super().shutdown()  # type: ignore[no-untyped-call]
-        return self.cluster.shutdown()
+        # Dask would call `close` on the cluster, which only disconnects from a `MeshCluster`.
+        return getattr(self.cluster, "shutdown", super().shutdown)()
 
     def explain_stop(self) -> str:
         """Return why this client's cluster was stopped, or an empty string if it was not. This asks the driver."""

@@ -46,6 +46,8 @@ STALE_ERROR_TIMEOUT = 3.0
 """Seconds after a request in which a node's error can still be that of the previous build."""
 RETRY_INTERVAL = 30.0
 """Seconds until added packages are sent again if the driver was unreachable."""
+ALLOCATION_TIMEOUT, WORKER_TIMEOUT = 2.0, 30.0
+"""Seconds for which a new client waits for the first allocation, and for workers that are starting."""
 LONG_POLL = 0.5  # seconds
 BUSY_POLL_INTERVAL, IDLE_POLL_INTERVAL = 1.0, 30.0  # seconds
 MISSING_WHEELS = 428
@@ -170,6 +172,30 @@ class ClusterSession:
             except DriverError as error:
                 raise ClusterStartError(f"Cluster {info.id} did not finish starting: {error}") from None
         return info
+
+    def wait_for_first_workers(self) -> None:
+        """Wait for the workers that are starting, because calls such as ``Client.run`` use only existing workers.
+
+        This waits for a build only while there is no worker at all, and never for slots that other users hold.
+        """
+        start = built_at = time.monotonic()
+        with StatusLine() as line, log_and_suppress(DriverError):
+            while True:
+                info, now = self.refresh(), time.monotonic()
+                states = {status.state for status in info.allocations.values()}
+                if AllocationState.BUILDING in states and AllocationState.RUNNING not in states:
+                    built_at = now
+                elif states:
+                    if AllocationState.STARTING not in states or now - built_at > WORKER_TIMEOUT:
+                        break
+                elif info.waiting_reason or now - start > ALLOCATION_TIMEOUT or not self._has_schedulable_node():
+                    break
+                line.show(describe_wait(info) or "Starting the workers")
+                time.sleep(min(LONG_POLL, 0.05 + (now - start) / 50))
+        self.report_failed_nodes()
+
+    def _has_schedulable_node(self) -> bool:
+        return any(not node["unschedulable_reasons"] for node in self.driver.nodes())
 
     def fetch_credentials(self, cluster: str) -> tuple[ClusterSecurity, float]:
         """Store new credentials for one of the user's clusters. Also return the Unix time at which to renew them."""

@@ -1,13 +1,11 @@
 """An ordinary user displays the Dask client and opens the dashboard."""
 
 import re
-from dataclasses import replace
 
 import pytest
 
 import computemesh
 from computemesh.kernel.client.connection import disconnect
-from computemesh.kernel.client.dashboard import sign_in_url
 from computemesh.testing.browser import chromium
 from tests.system.lab import log_in, row
 
@@ -16,18 +14,21 @@ from tests.system.lab import log_in, row
 def connection(shared_cluster):
     home = shared_cluster.directory / "user-home"
     log_in(shared_cluster, home)
-    yield computemesh.connect(home=home, timeout=60)
+    connection = computemesh.connect(home=home, timeout=60)
+    connection.client.wait_for_workers(2)
+    yield connection
     disconnect()
 
 
 def test_display_creates_no_secret(shared_cluster, connection):
     client, url = connection.client, f"https://{shared_cluster.address}/ui/"
     login_links = shared_cluster.events("login-link-created")
-    assert "threads=2" in repr(client)
     assert re.search(r"Workers</th><td[^>]*>2<", client._repr_html_())
+    assert "threads=2" in repr(client)
     assert f'href="{url}"' in client._repr_html_()
     assert "desk" in client.scheduler_info()._repr_html_()
-    assert sign_in_url(replace(connection.identity, delegated=True)) == url
+    assert f'href="{url}"' in connection.cluster._repr_html_()
+    assert "desk" in connection.cluster._repr_html_()
     client.close()
     assert "closed" in client._repr_html_()
     assert shared_cluster.events("login-link-created") == login_links

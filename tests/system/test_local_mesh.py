@@ -117,7 +117,13 @@ def test_demo_without_sandbox(tmp_path: Path, monkeypatch):
     shutil.copytree(REPOSITORY / "notebooks", tmp_path / "notebooks", ignore=shutil.ignore_patterns("data"))
     demo = subprocess.run([sys.executable, "notebooks/demo.py"], cwd=tmp_path, capture_output=True, text=True)
     assert demo.returncode == 0, demo.stdout + demo.stderr
-    for expected in ("127.0.0.1", "unsandboxed", "Killed node-", "All 16 scores equal"):
+    for expected in (
+        "127.0.0.1",
+        "unsandboxed",
+        "can read and change your files",
+        "Killed node-",
+        "All 16 scores equal",
+    ):
         assert expected in demo.stdout
     assert (tmp_path / ".demo" / "scores.png").read_bytes().startswith(b"\x89PNG")
 

@@ -144,9 +144,10 @@ BUSY_CELLS = {
 
 @pytest.mark.parametrize("busy", BUSY_CELLS.values(), ids=BUSY_CELLS)
 def test_interrupt_keeps_workers_alive(shared_cluster: MeshHarness, busy: str):
-    before = {name: shared_cluster.worker_process(name).pid for name in ("desk", "rack")}
     with start_kernel(shared_cluster) as (manager, client):
         client.execute_interactive("%%mesh\n1 + 1", timeout=60, output_hook=lambda _: None)
+        shared_cluster.wait_for_workers("desk", "rack")
+        before = {name: shared_cluster.worker_process(name).pid for name in ("desk", "rack")}
         message_id = client.execute(f"%%mesh\nprint('started', flush=True)\n{busy}", stop_on_error=False)
         wait_for(lambda: "started" in client.get_iopub_msg(timeout=60)["content"].get("text", ""), "the cell's output")
         manager.interrupt_kernel()
@@ -154,7 +155,7 @@ def test_interrupt_keeps_workers_alive(shared_cluster: MeshHarness, busy: str):
         assert reply["ename"] == "KeyboardInterrupt"
         response = client.execute_interactive("%%mesh -o again\n6 * 7", timeout=60, output_hook=lambda _: None)
         assert response["content"]["status"] == "ok", response["content"]
-    assert {name: shared_cluster.worker_process(name).pid for name in ("desk", "rack")} == before
+        assert {name: shared_cluster.worker_process(name).pid for name in ("desk", "rack")} == before
 
 
 def test_heartbeats_under_load(shared_cluster: MeshHarness):
