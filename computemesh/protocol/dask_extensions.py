@@ -2,8 +2,6 @@
 
 SIGNAL_TASK_OP = "mesh-signal-task"
 """Scheduler to worker: interrupt or kill a task process."""
-SECEDE_OP = "mesh-secede"
-"""Scheduler to worker: free the slot of a task that now only waits for other tasks."""
 CHECKPOINT_OP = "mesh-checkpoint"
 """Scheduler to worker: retain or replicate checkpoints of a task."""
 PROCESS_STARTED_OP = "mesh-process-started"

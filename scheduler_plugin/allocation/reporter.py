@@ -51,8 +51,9 @@ class DemandReporter:
 
     def on_slots_changed(self) -> None:
         """Report the next shortage without delay if the last one has ended."""
-        if self._short_of_slots and self._last_report is not None:
-            self._short_of_slots = exceeds_slots(self._last_report.demand, self._registry.nodes)
+        report = self._last_report
+        if self._short_of_slots and report is not None and not exceeds_slots(report.demand, self._registry.nodes):
+            self._short_of_slots = self.check_pending = False
         self.check_soon()
 
     def check_soon(self) -> None:

@@ -5,10 +5,12 @@ from __future__ import annotations
 import threading
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from random import Random
 from typing import Any
 
 from computemesh.models.node import GpuInfo, Node, NodeInfo, Sample
+from computemesh.protocol.scheduler import DemandReport
 from computemesh.scheduler_plugin import MeshPlugin
 from computemesh.testing.dask_cluster import TEST_CONFIG, InProcessCluster, in_process_cluster
 from computemesh.testing.waiting import DEFAULT_TIMEOUT
@@ -58,6 +60,18 @@ class Mesh:
     def state(self, future: Any) -> str:
         ts = self.scheduler.tasks.get(future.key)
         return ts.state if ts is not None else "unknown"
+
+    def grant(self, **slots: int) -> None:
+        """Change the slots of nodes."""
+        nodes = self.plugin.registry.nodes
+        self.plugin.update_nodes([replace(nodes[name], slots=count) for name, count in slots.items()])
+
+    def assigned(self) -> dict[str, int]:
+        """Count the assigned tasks by node."""
+        return {ws.name: len(ws.processing) for ws in self.scheduler.workers.values() if ws.processing}
+
+    def report(self) -> DemandReport:
+        return self.plugin.allocation.demand.build_report()
 
     def why(self, future: Any) -> dict[str, Any]:
         return self.plugin.diagnostics.queries.explain(future.key)

@@ -12,7 +12,6 @@ from computemesh.exceptions import ComputeMeshError
 from computemesh.models.usage import USAGE_TOPIC, AttemptUsage, decode_usage, encode_usage
 from computemesh.scheduler_plugin.diagnostics.attempt_history import parse_error_type
 from computemesh.scheduler_plugin.diagnostics.tasks import match_prefix
-from computemesh.security.certificates import Peer, Role
 from computemesh.testing import async_wait_for
 from tests.scheduler_plugin.real_mesh import Mesh, held, latch, mesh, node
 from tests.scheduler_plugin.recovery.test_attempts import RUNS, named
@@ -118,9 +117,8 @@ def raise_private_error(*_: Any) -> None:
     raise FileNotFoundError("/home/ada/plan")
 
 
-async def test_exception_text_is_private():
+async def test_exception_text_stays_out_of_journal():
     async with mesh("desk", nodes=(node("desk"),)) as cluster:
-        cluster.plugin.users.register(cluster.client.id, Peer(Role.USER, "ada", 1), cluster.scheduler)
         future = cluster.client.submit(raise_private_error, key="bad-1", retries=1)
         with pytest.raises(FileNotFoundError):
             await future
@@ -137,13 +135,10 @@ async def test_exception_text_is_private():
             if released:
                 future.release()
                 await async_wait_for(lambda: "bad-1" not in cluster.scheduler.tasks)
-            for user, may_read in (("", True), ("ada", True), ("eve", False)):
-                report = await cluster.plugin.diagnostics.details.describe_task("bad-1", user)
-                assert [row["outcome"] for row in report["attempts"]] == ["lost", "erred"]
-                assert all(("/home/ada" in row["reason"]) is may_read for row in report["attempts"])
-                assert all("FileNotFoundError" in row["reason"] for row in report["attempts"])
-                assert ("in raise_private_error" in report["traceback"], report["is_owner"]) == (may_read, may_read)
-                assert ("/home/ada" in str(report)) is may_read
+            report = await cluster.plugin.diagnostics.details.describe_task("bad-1")
+            assert [row["outcome"] for row in report["attempts"]] == ["lost", "erred"]
+            assert all("FileNotFoundError('/home/ada" in row["reason"] for row in report["attempts"])
+            assert "in raise_private_error" in report["traceback"]
         assert "/home/ada" not in str(cluster.scheduler.get_events("mesh"))
 
 

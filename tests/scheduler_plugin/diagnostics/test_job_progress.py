@@ -15,7 +15,6 @@ from computemesh.exceptions import ComputeMeshError
 from computemesh.models.jobs import CELL_FILENAME_PREFIX, DetachedJobRecord, find_source_cell
 from computemesh.scheduler_plugin.diagnostics import job_progress
 from computemesh.scheduler_plugin.diagnostics.job_progress import sort_stages, summarize_states
-from computemesh.security.certificates import Peer, Role
 from computemesh.testing import async_wait_for
 from tests.scheduler_plugin.real_mesh import Mesh, held, latch, mesh, node
 
@@ -51,18 +50,14 @@ def test_find_source_cell(code):
     assert find_source_cell((*code, SourceCode("a = 1", 0, 0, f"{CELL_FILENAME_PREFIX}7"))) == ("7", "a = 1")
 
 
-def set_user(cluster: Mesh, client: Any, name: str) -> None:
-    cluster.plugin.users.register(client.id, Peer(Role.USER, name, 1), cluster.scheduler)
-
-
 def set_source_cell(client: Any, cell: str, title: str) -> None:
     """Make the client report a notebook cell as the source of its graphs."""
     client._get_computation_code = lambda **_: (SourceCode(title, 0, 0, f"{CELL_FILENAME_PREFIX}{cell}"),)
 
 
-async def get_jobs(cluster: Mesh, user: str = "") -> dict[str, dict[str, Any]]:
+async def get_jobs(cluster: Mesh) -> dict[str, dict[str, Any]]:
     """Return the jobs by title."""
-    titles = cluster.plugin.jobs.get_titles(user)
+    titles = cluster.plugin.jobs.get_titles()
     return {titles.get(job["id"], ""): job for job in (await cluster.plugin.diagnostics.progress.report())["jobs"]}
 
 
@@ -70,60 +65,53 @@ def fails(number: int) -> None:
     raise ValueError(number)
 
 
-async def test_jobs_are_split_by_user_and_cell():
+async def test_jobs_are_split_by_client_and_cell():
     release = latch("latch")
     async with (
         mesh("desk", "rack", nodes=(node("desk"), node("rack"))) as cluster,
         Client(cluster.scheduler.address, asynchronous=True, set_as_default=False) as other,
     ):
-        set_user(cluster, cluster.client, "ada")
-        set_user(cluster, other, "eve")
         set_source_cell(cluster.client, "1", "password = 'x'")
         set_source_cell(other, "1", "hers")
         first = cluster.client.map(held, range(3), key=[f"held-a{number}" for number in range(3)])
         total = cluster.client.submit(sum, first, key="sum-1")
-        eve_futures = other.map(held, range(9), key=[f"held-b{number}" for number in range(9)])
+        other_futures = other.map(held, range(9), key=[f"held-b{number}" for number in range(9)])
         await async_wait_for(lambda: "held-b8" in cluster.scheduler.tasks and "sum-1" in cluster.scheduler.tasks)
         set_source_cell(cluster.client, "2", "next cell")
         failed = cluster.client.map(fails, range(2), key=["fails-1", "fails-2"])
         await async_wait_for(lambda: "fails-2" in cluster.scheduler.tasks)
         jobs = await get_jobs(cluster)
-        assert {title: job["user"] for title, job in jobs.items()} == {
-            "password = 'x'": "ada", "hers": "eve", "next cell": "ada",
-        }  # fmt: skip
-        assert set(cluster.plugin.jobs.get_titles("eve").values()) == {"hers"}
+        assert set(jobs) == {"password = 'x'", "hers", "next cell"}
         assert "password" not in str(await cluster.plugin.diagnostics.progress.report())
         stages = {stage["name"]: stage for stage in jobs["password = 'x'"]["stages"]}
         assert [sum(job["tasks"].values()) for job in jobs.values()].count(9) == 1
         assert (stages["sum"]["dependencies"], sum(stages["held"]["tasks"].values())) == (["held"], 3)
 
-        eve_job = jobs["hers"]
-        page = cluster.plugin.diagnostics.details.describe_stage(f"{eve_job['id']} held")
+        other_job = jobs["hers"]
+        page = cluster.plugin.diagnostics.details.describe_stage(f"{other_job['id']} held")
         assert {task["key"][:6] for task in page["tasks"]} == {"held-b"}
         release.set()
         assert await total == 3
-        await other.gather(eve_futures)
+        await other.gather(other_futures)
         assert (await get_jobs(cluster))["hers"]["tasks"]["done"] == 9
 
         # A failed cell releases its futures.
         await async_wait_for(lambda: all(future.status == "error" for future in failed))
-        for future in (*failed, *eve_futures):
+        for future in (*failed, *other_futures):
             future.release()
         await async_wait_for(lambda: not {"fails-1", "fails-2", "held-b0"} & set(cluster.scheduler.tasks))
         job = (await get_jobs(cluster))["next cell"]
         assert job["tasks"] == {"waiting": 0, "running": 0, "done": 0, "failed": 2, "cancelled": 0}
         page = cluster.plugin.diagnostics.details.describe_stage(f"{job['id']} fails")
         assert {(task["key"], task["state"]) for task in page["tasks"]} == {(f"fails-{n}", "failed") for n in (1, 2)}
-        assert (await cluster.plugin.diagnostics.details.describe_task("fails-1", "ada"))["is_owner"]
         with pytest.raises(ComputeMeshError, match="This stage has ended"):
             cluster.plugin.diagnostics.details.describe_stage("77 fails")
 
 
-async def test_detached_job_owner_and_counts():
+async def test_detached_job_counts():
     latch("latch")
     async with mesh(("desk", 1), nodes=(node("desk"),)) as cluster:
         async with Client(cluster.scheduler.address, asynchronous=True, set_as_default=False) as client:
-            set_user(cluster, client, "ada")
             detached = client.submit(held, 1, key="held-kept")
             cancelled = client.map(held, range(5), key=[f"held-{number}" for number in range(5)])
             record = DetachedJobRecord("fit", "ada", "submit", "held", 1, 0.0, 5e9)
@@ -135,20 +123,18 @@ async def test_detached_job_owner_and_counts():
         await async_wait_for(lambda: client.id not in cluster.scheduler.clients)
         (job,) = (await cluster.plugin.diagnostics.progress.report())["jobs"]
         assert job["tasks"] == {"waiting": 0, "running": 1, "done": 0, "failed": 0, "cancelled": 5}
-        assert (job["expires"], cluster.plugin.jobs.get_titles("ada")) == (5e9, {job["id"]: "fit: held"})
+        assert (job["expires"], cluster.plugin.jobs.get_titles()) == (5e9, {job["id"]: "fit: held"})
         (row,) = cluster.plugin.diagnostics.running.describe_all()["tasks"]
-        page = await cluster.plugin.diagnostics.details.describe_task("held-kept", "ada")
-        assert (row["user"], page["is_owner"], page["running"]["node"]) == ("ada", True, "desk")
+        page = await cluster.plugin.diagnostics.details.describe_task("held-kept")
+        assert (row["node"], page["running"]["node"]) == ("desk", "desk")
+        assert cluster.plugin.diagnostics.running.count() == {"running": 1}
         with pytest.raises(ComputeMeshError, match="runs in a thread"):
-            cluster.plugin.diagnostics.running.stop("held-kept", "ada", "kill")
-        with pytest.raises(ComputeMeshError, match="does not belong to eve"):
-            cluster.plugin.diagnostics.running.stop("held-kept", "eve", "kill")
+            cluster.plugin.diagnostics.running.stop("held-kept", "kill")
 
 
 async def test_active_stages_are_reported_first():
     latch("latch")
     async with mesh(("desk", 1), nodes=(node("desk"),)) as cluster:
-        set_user(cluster, cluster.client, "ada")
         set_source_cell(cluster.client, "1", "many")
         done = [cluster.client.submit(int, number, key=(f"step{number}-ab", 0)) for number in range(210)]
         await cluster.client.gather(done)
@@ -159,9 +145,6 @@ async def test_active_stages_are_reported_first():
         names = [stage["name"] for stage in job["stages"]]
         assert (len(names), job["omitted"]) == (200, 12)
         assert names.index("inner") < names.index("outer")
-        page = await cluster.plugin.diagnostics.details.describe_task("inner-1", "ada")
-        assert (page["is_owner"], page["running"]["user"]) == (True, "ada"), "intermediate tasks have an owner"
-        assert (await cluster.plugin.diagnostics.details.describe_task("inner-1", "eve"))["is_owner"] is False
         await future.cancel()
 
 

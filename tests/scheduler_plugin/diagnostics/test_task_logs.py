@@ -22,7 +22,6 @@ from computemesh.scheduler_plugin.diagnostics.task_logs import (
     format_logs,
     strip_terminal_codes,
 )
-from computemesh.security.certificates import Peer, Role
 from computemesh.testing import async_wait_for
 from tests.scheduler_plugin.real_mesh import held, latch, mesh, node
 
@@ -126,14 +125,13 @@ def fails() -> None:
     raise ValueError("no")
 
 
-async def test_output_is_visible_only_to_owner(capfd):
+async def test_output_is_kept_per_task(capfd):
     release = latch("latch")
     async with mesh(nodes=(node("desk"),)) as cluster:
         desk = await cluster.join("desk", 4, plugins=[TaskLogPlugin()])
-        cluster.plugin.users.register(cluster.client.id, Peer(Role.USER, "ada", 1), cluster.scheduler)
 
-        async def log(key: Any, user: str = "ada") -> str:
-            return (await cluster.plugin.diagnostics.details.describe_task(key, user))["log"]
+        async def log(key: Any) -> str:
+            return (await cluster.plugin.diagnostics.details.describe_task(key))["log"]
 
         one, two = (cluster.client.submit(write_output, name, key=("talk", name)) for name in ("one", "two"))
 
@@ -146,7 +144,6 @@ async def test_output_is_visible_only_to_owner(capfd):
         release.set()
         assert await cluster.client.gather([one, two]) == [True, True]
         assert (await log(one.key)).endswith("ended one\n")
-        assert (await log(one.key, "eve"), await log(one.key, "")) == ("", await log(one.key))
 
         coroutine = cluster.client.submit(print_async, "c", key="inside-1")
         await coroutine
@@ -155,28 +152,24 @@ async def test_output_is_visible_only_to_owner(capfd):
         lazy = dask.delayed(print)("short", dask_key_name="print-1")
         await cluster.client.compute(lazy)
         await async_wait_for(lambda: "print-1" not in cluster.scheduler.tasks)
-        page = await cluster.plugin.diagnostics.details.describe_task("print-1", "ada")
-        assert (page["log"], page["is_owner"]) == ("short\n", True), "the log outlives the result"
+        page = await cluster.plugin.diagnostics.details.describe_task("print-1")
+        assert page["log"] == "short\n", "the log outlives the result"
 
-        # Another user reuses the key.
-        eve = cluster.client.submit(print, "eve's", key="print-1")
-        cluster.plugin.users._peers[cluster.client.id] = Peer(Role.USER, "eve", 2)
-        await eve
-        assert (await log("print-1", "ada"), await log("print-1", "eve")) == ("short\n", "eve's\n")
-        assert await log("print-1", "") == "[desk, 1 of 2]\nshort\n[desk, 2 of 2]\neve's\n"
+        await cluster.client.submit(print, "again", key="print-1")
+        assert await log("print-1") == "[desk, 1 of 2]\nshort\n[desk, 2 of 2]\nagain\n"
 
         failed = cluster.client.submit(fails, key="fails-1")
         with pytest.raises(ValueError, match="no"):
             await failed
-        assert await log("fails-1", "eve") == "before it failed\n", "Dask's own log is excluded"
+        assert await log("fails-1") == "before it failed\n", "Dask's own log is excluded"
         with pytest.raises(ValueError, match="no"):
             await cluster.client.submit(fails, key="fails-2")
         await async_wait_for(lambda: "before it failed\n" in list(cluster.plugin.diagnostics.logs._cache.values())[-1:])
 
         await desk.close()
         await async_wait_for(lambda: not cluster.scheduler.workers)
-        assert await log("print-1", "ada") == "short\n[Any further output was lost with the worker of desk]\n"
-        assert (await log("fails-2", "eve")).startswith("before it failed\n"), "the log was prefetched"
+        assert "short\n[Any further output was lost with the worker of desk]\n" in await log("print-1")
+        assert (await log("fails-2")).startswith("before it failed\n"), "the log was prefetched"
     out, err = capfd.readouterr()
     assert {"printed one", "ended two", "short", "async c"} <= set(out.splitlines())
     assert "logged one" in err.splitlines()

@@ -19,6 +19,7 @@ from distributed.exceptions import Reschedule
 from distributed.worker import _run_task_simple
 
 from computemesh.exceptions import ComputeMeshError
+from computemesh.models.clusters import Demand
 from computemesh.models.node import HarvestState
 from computemesh.node_agent.executors.process.plugin import MigrationDefaults
 from computemesh.protocol.base import Message
@@ -199,7 +200,7 @@ async def test_busy_target_needs_short_tasks(seconds: float, migrates: bool):
 def test_runtime_excludes_source_node():
     task, placements = SimpleNamespace(run_id=7), SimpleNamespace(generation_size=10)
     registry: Any = SimpleNamespace(workers={"tcp://b": SimpleNamespace(name="b")})
-    history = AttemptHistory(SimpleNamespace(tasks={"x": task}), registry, cast(Any, placements), str, str)
+    history = AttemptHistory(SimpleNamespace(tasks={"x": task}), registry, cast(Any, placements), str)
     history.record_start(7)
     arrived = metrics.time()
     span = {"action": "compute", "start": arrived - 60, "stop": arrived + 5}
@@ -332,16 +333,30 @@ async def test_invalid_migration_requests():
     async with mesh("a", nodes=(migration_node("a"), node("b"))) as cluster:
         future, driver = await start_task(cluster)
         coordinator = cluster.plugin.lifecycle.migration
-        for key, target, user, reason in [
-            ("none", "", "", "none is not running"),
-            (future.key, "a", "", "is already running on a"),
-            (future.key, "b", "", "b does not accept migrations"),
-            (future.key, "", "", "No other node can take"),
-            (future.key, "c", "", "c has no worker"),
-            (future.key, "", "eve", "does not belong to eve"),
+        for key, target, reason in [
+            ("none", "", "none is not running"),
+            (future.key, "a", "is already running on a"),
+            (future.key, "b", "b does not accept migrations"),
+            (future.key, "", "No other node can take"),
+            (future.key, "c", "c has no worker"),
         ]:
             with pytest.raises(ComputeMeshError, match=reason):
-                await coordinator.migrate(key, target, user)
+                await coordinator.migrate(key, target)
         assert driver.last_request() is None
         release.set()
         await future
+
+
+async def test_requested_migration_waits_for_slot():
+    release = latch("home")
+    async with mesh("a", nodes=(migration_node("a", slots=2), migration_node("b", slots=0))) as cluster:
+        future, driver = await start_task(cluster)
+        migration = asyncio.create_task(cluster.plugin.lifecycle.migration.migrate(future.key, "b"))
+        await async_wait_for(lambda: Demand(1, nodes=("b",)) in cluster.report().demand)
+        assert driver.last_request() is None
+        cluster.grant(b=1)
+        assert (await async_wait_for(driver.last_request)).target == "b"
+        assert cluster.report().busy == {"a": 1, "b": 1}
+        release.set()
+        await future
+        await migration

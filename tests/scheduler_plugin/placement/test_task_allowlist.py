@@ -4,19 +4,16 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
-from types import SimpleNamespace
 
 import dask
 import pytest
-from distributed import Client
 
 from computemesh.models.node import ALLOW_ALL_TASKS, TaskAllowlist
 from computemesh.placement.filters import allowlist_violation
-from computemesh.scheduler_plugin.users import ClientUsers
-from computemesh.security.certificates import Peer, Role
+from computemesh.scheduler_plugin import MeshPlugin
 from computemesh.testing import async_wait_for
 from computemesh.testing.waiting import DEFAULT_TIMEOUT
-from tests.scheduler_plugin.real_mesh import Mesh, held, latch, mesh, node
+from tests.scheduler_plugin.real_mesh import held, latch, mesh, node
 
 ADA_ONLY = TaskAllowlist(users=("ada",))
 NIGHT_ONLY = TaskAllowlist(pools=("night",))
@@ -48,10 +45,6 @@ def test_allowlist_violation(allowlist, pool, executor, user, expected):
     assert (expected in violation) if expected else not violation
 
 
-async def register_user(cluster: Mesh, client: Client, name: str) -> None:
-    cluster.plugin.users.register(client.id, Peer(Role.USER, name, 1), cluster.scheduler)
-
-
 @pytest.mark.parametrize("saturation", [1.1, "inf"])
 async def test_plain_tasks_avoid_restricted_node(saturation):
     nodes = (node("restricted", task_allowlist=NIGHT_ONLY, pools=("night",)), node("open"))
@@ -68,29 +61,21 @@ async def test_plain_tasks_avoid_restricted_node(saturation):
         assert set(cluster.count_results(pool_futures)) == {"restricted"}
 
 
-async def test_user_allowlist():
-    async with mesh("restricted", "open", nodes=(node("restricted", task_allowlist=ADA_ONLY), node("open"))) as cluster:
+@pytest.mark.parametrize(("user", "expected"), [("ada", {"restricted", "open"}), ("eve", {"open"}), ("", {"open"})])
+async def test_user_allowlist(user, expected):
+    plugin = MeshPlugin((node("restricted", task_allowlist=ADA_ONLY), node("open")), monitor_workers=False, user=user)
+    async with mesh("restricted", "open", plugin=plugin) as cluster:
         release = latch("latch")
-        await register_user(cluster, cluster.client, "ada")
-        async with Client(cluster.scheduler.address, asynchronous=True) as other:
-            await register_user(cluster, other, "eve")
-            ada_futures = cluster.client.map(held, range(8), pure=False)
-            eve_futures = other.map(held, range(100, 108), pure=False)
-            await async_wait_for(lambda: sum(len(ws.processing) for ws in cluster.scheduler.workers.values()) >= 4)
-            (restricted,) = (ws for ws in cluster.scheduler.workers.values() if ws.name == "restricted")
-            assert {ts.key for ts in restricted.processing} <= {future.key for future in ada_futures}
-            assert restricted.processing
-            release.set()
-            assert await cluster.client.gather(ada_futures) == list(range(8))
-            assert await other.gather(eve_futures) == list(range(100, 108))
-            assert set(cluster.count_results(eve_futures)) == {"open"}
+        futures = cluster.client.map(held, range(12))
+        await async_wait_for(lambda: cluster.scheduler.queued)
+        release.set()
+        assert await cluster.client.gather(futures) == list(range(12))
+        assert set(cluster.count_results(futures)) == expected
 
 
 async def test_adding_user_starts_waiting_tasks():
-    async with mesh(
-        "restricted", nodes=(node("restricted", task_allowlist=TaskAllowlist(users=("grace",))),)
-    ) as cluster:
-        await register_user(cluster, cluster.client, "ada")
+    nodes = (node("restricted", task_allowlist=TaskAllowlist(users=("grace",))),)
+    async with mesh("restricted", plugin=MeshPlugin(nodes, monitor_workers=False, user="ada")) as cluster:
         roots = cluster.client.map(increment, range(5))
         total = cluster.client.submit(sum, roots)
         await async_wait_for(lambda: cluster.state(roots[0]) in ("no-worker", "queued"))
@@ -144,16 +129,3 @@ async def test_unregister_discards_allowlists():
         await cluster.scheduler.unregister_scheduler_plugin(cluster.plugin.name)
         await cluster.join("plain")
         assert await asyncio.wait_for(future, DEFAULT_TIMEOUT) == 2
-
-
-def test_client_users():
-    scheduler = SimpleNamespace(clients={"one": None})
-    users = ClientUsers()
-    users.register("one", Peer(Role.USER, "ada", 1), scheduler)
-    users.register("one", Peer(Role.USER, "eve", 2), scheduler)
-    users.register("two", Peer(Role.NODE, "n1", 3), scheduler)
-    assert (users.get_client_user("one"), users.get_client_user("two"), users.get_client_user("three")) == (
-        "ada",
-        "",
-        "",
-    )

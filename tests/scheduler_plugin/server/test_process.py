@@ -17,6 +17,7 @@ from tornado.netutil import add_accept_handler, bind_unix_socket
 from computemesh.protocol.channel import AsyncChannel, PeerError
 from computemesh.protocol.scheduler import (
     ConfigureScheduler,
+    DemandReport,
     NodesDelta,
     NodesSnapshot,
     NodeState,
@@ -63,7 +64,7 @@ class FakeRouter:
         return Worker(self.address, name=name, nthreads=1, security=security, protocol="tls", host="127.0.0.1")
 
     def client(self):
-        return Client(self.address, security=self.security(Role.USER, "ann"), asynchronous=True)
+        return Client(self.address, security=self.security(Role.USER, "ann"), asynchronous=True, set_as_default=False)
 
 
 class FakeDriver:
@@ -140,6 +141,8 @@ async def test_serves_requests_until_orphaned(tmp_path):
             assert (await driver.wait_for(WorkerUpdate)).node == "desk"
             future = client.submit(sum, [1, 2])
             assert await future == 3
+            assert (await driver.wait_for(DemandReport, lambda report: report.data_nodes)).clients == 1
+            assert await client.run_on_scheduler(os.getpid) == process.pid
             explanation = await driver.request("why", future.key)
             assert explanation["chosen"]["node"] == "desk"
             assert (await driver.request("tasks"))["states"] == {"memory": 1}
@@ -184,6 +187,7 @@ async def test_new_driver_adopts_scheduler(tmp_path):
         second = await driver.wait_for(SchedulerStarted)
         assert (second.started_at, second.orphaned) == (first.started_at, True)
         assert (await driver.wait_for(WorkerUpdate)).node == "desk", "workers are reported again"
+        assert await driver.wait_for(DemandReport) == DemandReport()
         assert (await driver.request("tasks"))["states"] == {}
         assert "Waiting 0.5 s for a new driver" in (await driver.wait_for(SchedulerLog)).text
         await desk.close()
