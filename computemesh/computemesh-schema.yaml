@@ -346,6 +346,15 @@ properties:
           sandbox:
             description: Sandbox of the worker and its tasks. `auto` selects the strongest one that works.
             enum: [auto, bubblewrap, landlock, seccomp, "off", false]
+          allow-unsandboxed:
+            description: >-
+              Accept work even if no sandbox can hide this account's files. Setting `sandbox` to `seccomp` or `off` has
+              the same effect.
+            type: boolean
+          task-variables:
+            description: Names of further environment variables that tasks inherit. Proxy settings are always inherited.
+            type: [string, array]
+            items: {type: string}
           task-limits:
             description: File access and resource limits of the tasks on this node.
             type: object
@@ -373,6 +382,42 @@ properties:
                 description: Maximum total number of processes and threads.
                 type: integer
                 minimum: 1
+      environments:
+        description: How the packages of a notebook are reproduced on nodes and for its scheduler.
+        type: object
+        properties:
+          upload:
+            description: >-
+              Packages that a client always sends as wheels, so that nodes never look for them on an index. Patterns
+              such as `acme-*` are allowed.
+            type: [string, array]
+            items: {type: string}
+          exclude:
+            description: Packages that a client leaves out of its environment. Patterns such as `jupyter*` are allowed.
+            type: [string, array]
+            items: {type: string}
+          upload-limit:
+            description: Disk space per user for uploaded wheels, read on the driver.
+            type: [string, number]
+            format: bytes
+            minimum: 0
+          index-url:
+            description: >-
+              The only package index that a node or the driver uses for builds. If empty, the machine's pip and uv
+              settings apply. Build scripts of users can read credentials in this URL.
+            type: string
+          cache-size:
+            description: >-
+              Disk space for environments and downloads, read on each node and on the driver. Environments in use are
+              never removed.
+            type: [string, number]
+            format: bytes
+            minimum: 0
+          build-timeout:
+            description: Time after which a node or the driver cancels the build of an environment.
+            type: [string, number]
+            format: duration
+            exclusiveMinimum: 0
       checkpoints:
         description: >-
           Storage of checkpoints (`mesh.checkpoint`, `mesh.resume`) and process snapshots, read on each node.

@@ -74,12 +74,21 @@ computemesh:
     cgroups: true
     upgrade: true
     sandbox: auto
+    allow-unsandboxed: false
+    task-variables: []
     task-limits:
       read: []
       write: []
       disk: 20 GB
       open-files: 4096
       processes: 2048
+  environments:
+    upload: []
+    exclude: []
+    upload-limit: 10 GB
+    index-url: ""
+    cache-size: 20 GB
+    build-timeout: 1 hour
   checkpoints:
     url: ""
     quota: 2 GB

@@ -8,14 +8,18 @@ import os
 import signal
 import sys
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from functools import partial
 from pathlib import Path
 from random import Random
 
 from computemesh._version import __version__
-from computemesh.models.node import NodeInfo, Sample
+from computemesh.environments.builder import default_directory
+from computemesh.environments.transfer import download_wheel
+from computemesh.models.node import HarvestState, NodeInfo, Sample
 from computemesh.net import wake_on_lan
+from computemesh.node_agent.allocations.manager import AllocationHooks, AllocationManager
+from computemesh.node_agent.allocations.sandboxes import SandboxFactory
 from computemesh.node_agent.availability.controller import AvailabilityConfig, AvailabilityController, current_time
 from computemesh.node_agent.availability.enforcer import PolicyEnforcer
 from computemesh.node_agent.connection.client import Outbox
@@ -33,10 +37,9 @@ from computemesh.node_agent.monitor.processes import ProcessExplorer
 from computemesh.node_agent.monitor.sampler import Sampler
 from computemesh.node_agent.platforms.linux.cgroups import cgroup_name
 from computemesh.node_agent.platforms.processes import KILL, become_subreaper, kill_children, list_children
-from computemesh.node_agent.resources.allocation import Allocation, apply_policy
+from computemesh.node_agent.resources.capacity import Capacity, apply_policy
 from computemesh.node_agent.resources.manager import ResourceManager
 from computemesh.node_agent.status import StatusSnapshot
-from computemesh.node_agent.worker.supervisor import WorkerSupervisor
 from computemesh.protocol import agent as messages
 from computemesh.protocol.base import Message, NodeEvent
 from computemesh.sandbox.layers import Sandbox
@@ -59,7 +62,7 @@ class AgentConfig:
     home: Path
     identity: Identity
     info: NodeInfo
-    allocation: Allocation
+    capacity: Capacity
     """The maximum, which the owner's policy can reduce."""
     total_memory: int
     sandbox: Sandbox
@@ -72,6 +75,8 @@ class AgentConfig:
     initial_events: tuple[NodeEvent, ...] = ()  # Sent to the driver on connecting, such as the result of an upgrade.
     self_test: bool = False
     """Whether to start no worker and exit as soon as the driver accepts the node."""
+    sandboxed: bool = True
+    """Whether the sandbox hides the owner's files, or the owner has chosen to share the machine without that."""
 
 
 @dataclass(kw_only=True)
@@ -83,7 +88,7 @@ class Agent:
     controller: AvailabilityController  # Decides whether the node is available for tasks.
     enforcer: PolicyEnforcer  # Carries out the controller's decisions.
     resources: ResourceManager
-    supervisor: WorkerSupervisor
+    allocations: AllocationManager
     migration: MigrationIntegration
     accounting: ProcessAccounting
     sampler: Sampler
@@ -115,8 +120,8 @@ class Agent:
         loops = [
             self._supervise(),
             self._monitor(),
-            self.session.reconnector.renew_certificates(self.supervisor.update_certificate),
-            self.network_monitor.watch(self._handle_network_change, self.supervisor.check_address),
+            self.session.reconnector.renew_certificates(),
+            self.network_monitor.watch(self._handle_network_change, self.allocations.check_addresses),
         ]
         if not self.config.dedicated:
             loops.append(self.enforcer.poll_input(self.get_input_age))
@@ -131,7 +136,7 @@ class Agent:
                 await self.session.sync()
                 await self.session.connection.leave(self._get_stop_reason(), permanent=self._leaving)
                 connection.cancel()
-            await self.supervisor.stop()
+            await self.allocations.stop()
         finally:
             for task in tasks:
                 task.cancel()
@@ -165,11 +170,10 @@ class Agent:
 
     async def _supervise(self) -> None:
         async with self.migration.serve():
-            disk_limit = asyncio.create_task(self.resources.enforce_disk_limit())
             try:
-                await self.supervisor.run(self.migration.prepare)
+                await self.resources.enforce_disk_limit()
             finally:
-                disk_limit.cancel()
+                await self.allocations.close()
 
     async def _monitor(self) -> None:
         loop = asyncio.get_running_loop()
@@ -180,7 +184,7 @@ class Agent:
                 logger.info("The machine slept for %.0f s. Reconnecting.", slept)
                 self.session.reconnector.handle_system_resume()
                 self.network_monitor.invalidate()
-            sample = replace(self.sampler.sample(), available=self.enforcer.accepting_tasks)
+            sample = self._take_sample()
             self.session.outbox.add_sample(sample)
             recent_input = sample.input_age is not None and sample.input_age < PRESENCE_TIMEOUT
             self.resources.enforce(self.sampler.members, owner_present=recent_input and not self.config.dedicated)
@@ -190,6 +194,12 @@ class Agent:
             self.show_status(self._make_status(sample))
             deadline = max(deadline + self.config.sample_interval, loop.time())
             await asyncio.sleep(deadline - loop.time())
+
+    def _take_sample(self) -> Sample:
+        sample, cores = self.sampler.sample(), self.resources.capacity.cpu.total_cores
+        used = self.resources.share_cpu(sample.seconds)
+        user_cpu = tuple((user, min(100.0, 100 * used[user] / cores)) for user in sorted(used))
+        return replace(sample, available=self.enforcer.state is HarvestState.AVAILABLE, user_cpu=user_cpu)
 
     def _kill_orphans(self) -> None:
         """Kill the processes that tasks left behind. The agent is a subreaper, so they have become its children."""
@@ -208,7 +218,6 @@ class Agent:
 
     def _handle_message(self, message: Message) -> None:
         if isinstance(message, messages.Welcome):
-            self.supervisor.set_scheduler(message.scheduler)
             self._handle_message(message.allowlist)
             self.controller.set_admin_rules(message.rules)
             self.migration.manager.resend_statuses()
@@ -218,7 +227,11 @@ class Agent:
             self.controller.set_admin_rules(message.rules)
         elif isinstance(message, AllowlistUpdate):
             self.migration.manager.update_allowlist(message)
-            self.supervisor.update_allowlist(message)
+        elif isinstance(message, messages.ConfigureAllocation):
+            self.allocations.configure(message)
+        elif isinstance(message, messages.SetAllocations):
+            self.allocations.set_slots(message)
+            self.migration.manager.remove_clusters(message.stopped)
         elif isinstance(message, messages.MigrationCommand):
             self.migration.manager.handle_message(message)
         elif isinstance(message, messages.ProcessCommand):
@@ -239,8 +252,8 @@ class Agent:
             reason=self.controller.explain(),
             task_allowlist=self.enforcer.task_allowlist,
             network=self.session.network,
-            worker=self.supervisor.address,
-            migration_address=self.migration.manager.address,
+            allocations=self.allocations.describe(),
+            migration_address=self.migration.address,
         )
 
     def _make_status(self, sample: Sample) -> StatusSnapshot:
@@ -248,24 +261,28 @@ class Agent:
             name=self.config.identity.name,
             driver=self.session.reconnector.identity.driver,
             connected=self.session.reconnector.connected,
-            worker_ready=bool(self.supervisor.address),
+            users=tuple(sorted({allocation.user for allocation in self.allocations})),
             state=self.enforcer.state,
-            tasks=self.supervisor.running_tasks,
+            tasks=self.allocations.running_tasks,
             cpu_mesh=sample.cpu_mesh,
             round_trip=self.session.network.round_trip,
             unschedulable_reasons=self.session.connection.unschedulable_reasons,
+            blocked_reason="" if self.config.sandboxed else self.controller.explain(),
         )
 
     def _describe(self) -> dict[str, object]:
         """Return the agent's part of the response to a local control request."""
-        expects_migration = self.controller.policy.migratable and self.enforcer.accepting_tasks
+        expects_migration = self.controller.policy.migratable and any(
+            item.supervisor.address for item in self.allocations
+        )
         return {
             "name": self.config.identity.name,
             "driver": self.session.reconnector.identity.driver,
             "connected": self.session.reconnector.connected,
-            "tasks": self.supervisor.running_tasks,
+            "tasks": self.allocations.running_tasks,
+            "allocations": [{**asdict(item.describe()), "user": item.user} for item in self.allocations],
             "pid": os.getpid(),
-            "migration_policy_unmet": expects_migration and not self.migration.manager.address,
+            "migration_policy_unmet": expects_migration and not self.migration.address,
         }
 
 
@@ -281,35 +298,43 @@ def create_agent(
         outbox.add_event(NodeEvent(kind=kind, text=text))
 
     defaults = {"idle_after": config.idle_after}
-    availability = AvailabilityConfig(config.home / "node", dedicated, desktop.is_present, defaults)
+    availability = AvailabilityConfig(config.home / "node", dedicated, desktop.is_present, defaults, config.sandboxed)
     controller = AvailabilityController(availability, current_time, report)
-    allocate = partial(apply_policy, config.allocation, config.info, total_memory=config.total_memory)
-    allocation, info = allocate(controller.policy)
+    get_capacity = partial(apply_policy, config.capacity, config.info, total_memory=config.total_memory)
+    capacity, info = get_capacity(controller.policy)
     info = replace(info, wake_on_lan=make_wake_on_lan_info(controller.policy, controller.paused, list_interfaces()))
     session = DriverSession(identity, info, outbox, random)
     send = session.connection.send
 
     resources = ResourceManager(
-        identity.name, cgroup_name(os.getpid()), config.sandbox, allocation, dedicated, accounting, session.report
+        identity.name, cgroup_name(os.getpid()), config.sandbox, capacity, dedicated, accounting, session.report
     )
     worker_log = OutputLog(config.home / "logs" / "worker.log")
-    supervisor = WorkerSupervisor(identity, resources, worker_log, session.report, random)
-    migration = resources.external = MigrationIntegration(identity, resources, supervisor, accounting, send, random)
+    hooks = AllocationHooks(
+        report=session.report,
+        send_heartbeat=session.connection.send_heartbeat,
+        fetch_wheel=lambda user, package, file: download_wheel(session.reconnector.identity, user, package, file),
+        worker_log=worker_log,
+    )
+    sandboxes = SandboxFactory(config.sandbox, config.home / "node" / "user-ids.json")
+    environments = default_directory(config.home)
+    allocations = AllocationManager(resources, sandboxes, environments, info.cuda, hooks, random)
+    migration = MigrationIntegration(identity, resources, allocations, environments, send, random)
     activity = ActivityMonitor(
         [] if dedicated else [*desktop.open_activity_sources(), resources.bandwidth.detect_owner_traffic]
     )
-    enforcer = PolicyEnforcer(controller, activity, allocate, resources, supervisor, migration.manager, session)
+    enforcer = PolicyEnforcer(controller, activity, get_capacity, resources, allocations, session)
     return Agent(
         config=config,
         session=session,
         controller=controller,
         enforcer=enforcer,
         resources=resources,
-        supervisor=supervisor,
+        allocations=allocations,
         migration=migration,
         accounting=accounting,
         sampler=Sampler(accounting, gpus, input_sources, config.home),
-        explorer=ProcessExplorer(supervisor, resources, migration.manager, send, enforcer.set_remote_pause),
+        explorer=ProcessExplorer(allocations, send, enforcer.set_remote_pause),
         network_monitor=NetworkChangeMonitor(),
         upgrader=AgentUpgrader(identity, dedicated, accounting, report),
         worker_log=worker_log,

@@ -18,20 +18,21 @@ class StatusSnapshot:
     name: str
     driver: str
     connected: bool
-    worker_ready: bool
+    users: tuple[str, ...]  # The mesh users who have an allocation on the node.
     state: HarvestState  # Whether the mesh may use the node now.
     tasks: int
     cpu_mesh: float  # The mesh's share of the machine's CPU.
     round_trip: float  # To the driver.
     unschedulable_reasons: tuple[str, ...] = ()
+    blocked_reason: str = ""  # Why the node cannot take work until its owner acts.
 
 
 def _format_state(status: StatusSnapshot) -> str:
     if not status.connected:
         return f"{status.name} · connecting to the driver at {status.driver}"
     state = str(status.state)
-    if status.state is HarvestState.AVAILABLE and not status.worker_ready:
-        state = "starting worker"
+    if status.blocked_reason:
+        state = status.blocked_reason
     elif status.state is HarvestState.AVAILABLE and status.unschedulable_reasons:
         state = f"unschedulable ({', '.join(status.unschedulable_reasons)})"
     return f"{status.name} · {state} · driver {status.driver}"
@@ -42,6 +43,8 @@ def format_status(status: StatusSnapshot) -> str:
     if not status.connected:
         return _format_state(status)
     tasks = format_count(status.tasks, "task")
+    if status.users:
+        tasks += f" ({', '.join(status.users)})"
     rtt = f"{status.round_trip * 1000:.0f} ms" if status.round_trip >= 0.001 else "<1 ms"
     return f"{_format_state(status)} · {tasks} · CPU {status.cpu_mesh:.0f} % · rtt {rtt if status.round_trip else '–'}"
 

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from computemesh.models.clusters import ClusterCredentials
 from computemesh.protocol.base import Message, NodeEvent
-from computemesh.security.allowlist import AllowlistUpdate
 
 # Worker to agent
 
@@ -26,9 +26,12 @@ class WorkerFailed(Message, frozen=True, kw_only=True, tag="failed"):
 
 
 class WorkerBusy(Message, frozen=True, kw_only=True, tag="busy"):
-    """The number of running tasks changed. Sent at most once per second."""
+    """The load changed. Sent promptly while the worker exceeds its slots, otherwise at most once per second."""
 
     tasks: int
+    """Running tasks, including seceded ones."""
+    occupied_slots: int = 0
+    """The worker's slot limit, or the number of tasks that occupy a slot if that is higher."""
 
 
 class Paused(Message, frozen=True, kw_only=True, tag="paused"):
@@ -85,14 +88,27 @@ class Resume(Message, frozen=True, kw_only=True, tag="resume"):
 
 
 class Retire(Message, frozen=True, kw_only=True, tag="retire"):
-    """Leave the scheduler gracefully, then exit."""
+    """Leave the scheduler gracefully, then exit. The scheduler reschedules unfinished tasks."""
+
+    copy_results: bool = False
+    """Whether to copy unique results to other workers first, instead of waiting briefly for running tasks."""
 
 
-class CertificateRenewed(Message, frozen=True, kw_only=True, tag="certificate-renewed"):
-    """The worker's new certificate and private key, in PEM format."""
+class SetSlots(Message, frozen=True, kw_only=True, tag="set-slots"):
+    """Start a task only while fewer than `slots` tasks are running. Seceded tasks do not count."""
 
-    certificate: str
-    key: str
+    slots: int
+
+
+class UpdateCredentials(Message, frozen=True, kw_only=True, tag="update-credentials"):
+    """The worker's current certificate, and the times at which nodes were revoked."""
+
+    credentials: ClusterCredentials
+    revoked_nodes: dict[str, float]
+
+
+class PackagesAdded(Message, frozen=True, kw_only=True, tag="packages-added"):
+    """Packages were installed into the worker's environment."""
 
 
 class SetMigratableDefault(Message, frozen=True, kw_only=True, tag="set-migratable-default"):
@@ -124,10 +140,11 @@ class ProcessExited(Message, frozen=True, kw_only=True, tag="process-exited"):
 
 
 AgentToWorker = (
-    AllowlistUpdate
-    | Pause
+    Pause
     | Resume
-    | CertificateRenewed
+    | SetSlots
+    | UpdateCredentials
+    | PackagesAdded
     | SetMigratableDefault
     | Retire
     | ProcessStarted

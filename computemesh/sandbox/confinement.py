@@ -76,7 +76,7 @@ def confine(confinement: Confinement) -> None:
         seccomp.deny()
         if confinement.strict:
             seccomp.deny_host_access(confinement.namespaces)
-    # Block ptrace and /proc access to this process's memory, which holds the node's private key.
+    # Block ptrace and /proc access to this process's memory, until it calls exec.
     ctypes.CDLL(None).prctl(_PR_SET_DUMPABLE, 0, 0, 0, 0)
 
 

@@ -18,11 +18,12 @@ import site
 import stat
 import sys
 import zlib
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from importlib.metadata import distributions
 from pathlib import Path
+from typing import Self
 from urllib.parse import unquote, urlparse
 
 from computemesh.sandbox import scratch
@@ -55,7 +56,11 @@ INHERITED_VARIABLES = {
 }  # fmt: skip
 INHERITED_PREFIXES = ("LC_", "DASK_", "CUDA", "NVIDIA_", "ROCR_", "HIP_", "OMP_", "OPENBLAS_", "MKL_", "NUMEXPR_")
 """Tasks inherit only these variables. Others can contain secrets or give access to the owner's desktop session."""
-MAX_WORK_PATH_LENGTH = 50
+PROXY_VARIABLES = tuple(
+    name for scheme in ("http", "https", "ftp", "all", "no") for name in (f"{scheme}_proxy", f"{scheme.upper()}_PROXY")
+)
+USER_NAME = "computemesh"
+MAX_WORK_PATH_LENGTH = 45
 """Notebook kernels create Unix sockets below the work directory, and socket paths have a length limit."""
 DYNAMIC_UIDS = range(61184, 65519)
 """The range that systemd reserves for dynamic users. No regular account gets these IDs."""
@@ -68,6 +73,11 @@ class Layer(StrEnum):
     LANDLOCK = "landlock"
     SECCOMP = "seccomp"
     OFF = "off"
+
+    @property
+    def hides_files(self) -> bool:
+        """Whether the layer hides the files of the machine's owner and of other sandboxes."""
+        return self in (Layer.BUBBLEWRAP, Layer.LANDLOCK)
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,6 +117,17 @@ class Sandbox:
     """Directories that are only partly readable. Python must list them to import from them."""
     detached: bool = False
     """Whether the sandbox outlives the process that started it."""
+    variables: tuple[str, ...] = ()
+    """Names of environment variables to inherit in addition to `INHERITED_VARIABLES`."""
+
+    def with_readable(self, paths: Iterable[str]) -> Self:
+        """Return a sandbox that can also read `paths`."""
+        readable = list(self.readable)
+        for path in sorted(paths):
+            # bubblewrap cannot mount on a symbolic link inside another mount.
+            if not any(map(Path(path).is_relative_to, (*self.system, *readable))):
+                readable.append(path)
+        return replace(self, readable=tuple(readable))
 
     def __str__(self) -> str:
         user = f" as user {self.user}" if self.user is not None else ""
@@ -156,29 +177,35 @@ class Sandbox:
         inherited = {
             name: value
             for name, value in parent.items()
-            if name in INHERITED_VARIABLES or name.startswith(INHERITED_PREFIXES)
+            if name in INHERITED_VARIABLES or name in self.variables or name.startswith(INHERITED_PREFIXES)
         }
         temporary = "/tmp" if self.layer is Layer.BUBBLEWRAP else str(self.work / "tmp")  # noqa: S108
         return {
             **inherited,
             "HOME": str(self.work / "home"),
             "TMPDIR": temporary,
-            "USER": "computemesh",
-            "LOGNAME": "computemesh",
+            "USER": USER_NAME,
+            "LOGNAME": USER_NAME,
             "DASK_INTERNAL_INHERIT_CONFIG": _serialize_config(),
         }
 
-    def prepare(self) -> None:
-        """Create empty work directories for the sandbox user. Raises `OSError` on failure."""
+    def create_work_directory(self) -> None:
+        """Create `work` unless it exists. Raises `OSError` on failure, or if it belongs to another user."""
+        self.work.mkdir(mode=0o700, parents=True, exist_ok=True)
         if self.layer is Layer.OFF:
             return
-        self.clean_up()
-        self.work.mkdir(mode=0o700, parents=True, exist_ok=True)
         metadata = self.work.lstat()
         if not stat.S_ISDIR(metadata.st_mode) or metadata.st_uid != os.geteuid():
             raise OSError(f"{self.work} is not a directory owned by this user. Remove it.")
         # Tasks may traverse this directory, but must not replace its subdirectories.
         self.work.chmod(0o700 if self.user is None else 0o711)
+
+    def prepare(self) -> None:
+        """Create empty work directories for the sandbox user. Raises `OSError` on failure."""
+        if self.layer is Layer.OFF:
+            return
+        self.create_work_directory()
+        self.clean_up()
         for name in scratch.SUBDIRECTORIES:
             directory = self.work / name
             directory.mkdir(mode=0o700)
@@ -190,10 +217,24 @@ class Sandbox:
             (self.work / "tasks").chmod(0o1770)
         # This is the sandbox's /tmp, so it gets the usual mode.
         (self.work / "tmp").chmod(0o1777)
+        if self.layer is Layer.BUBBLEWRAP:
+            uid, gid = (os.geteuid(), os.getegid()) if self.user is None else (self.user, self.user)
+            account = f"{USER_NAME}:x:{uid}:{gid}::{self.work / 'home'}:/bin/sh"
+            _write_database(self.work / "passwd", account)
+            _write_database(self.work / "group", f"{USER_NAME}:x:{gid}:")
 
     def clean_up(self) -> None:
         """Remove the files that the worker and its tasks left behind."""
         scratch.remove(self.work)
+
+
+def _write_database(file: Path, entry: str) -> None:
+    """Write a copy of /etc/passwd or /etc/group in which `entry` describes the sandbox's user."""
+    host = Path("/etc", file.name)
+    lines = host.read_bytes().splitlines() if host.exists() else []
+    others = [line for line in lines if not line.startswith(f"{USER_NAME}:".encode())]
+    file.write_bytes(b"\n".join([os.fsencode(entry), *others, b""]))
+    file.chmod(0o644)
 
 
 def _bubblewrap(sandbox: Sandbox) -> list[str]:
@@ -212,7 +253,9 @@ def _bubblewrap(sandbox: Sandbox) -> list[str]:
     created: set[str] = set()
     for location in sandbox.system:
         command += _create_parents(location, created)
-        if os.path.islink(location):  # noqa: PTH114
+        if location in ("/etc/passwd", "/etc/group"):
+            command += ["--ro-bind-try", str(sandbox.work / Path(location).name), location]
+        elif os.path.islink(location):  # noqa: PTH114
             command += ["--symlink", os.readlink(location), location]  # noqa: PTH115
         else:
             command += ["--ro-bind-try", location, location]
@@ -301,11 +344,26 @@ def sandbox_uid(home: Path) -> int:
     import pwd
 
     try:
-        return pwd.getpwnam("computemesh").pw_uid
+        return pwd.getpwnam(USER_NAME).pw_uid
     except KeyError:
-        taken = {entry.pw_uid for entry in pwd.getpwall()}
-        free = [number for number in DYNAMIC_UIDS if number not in taken]
-        return free[zlib.crc32(str(home).encode()) % len(free)]
+        return select_free_uid(str(home))
+
+
+def select_free_uid(seed: str, taken: Collection[int] = ()) -> int:
+    """Return an ID that no account has and that is not in `taken`, derived from `seed`.
+
+    Raises
+    ------
+    OSError
+        If all IDs in `DYNAMIC_UIDS` are in use.
+    """
+    import pwd
+
+    used = {*taken, *(entry.pw_uid for entry in pwd.getpwall())}
+    free = [number for number in DYNAMIC_UIDS if number not in used]
+    if not free:
+        raise OSError(f"All user IDs from {DYNAMIC_UIDS[0]} to {DYNAMIC_UIDS[-1]} are in use.")
+    return free[zlib.crc32(seed.encode()) % len(free)]
 
 
 def work_directory(home: Path, user: int | None, layer: Layer) -> Path:

@@ -6,7 +6,7 @@ import contextlib
 import os
 import shutil
 import stat
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from pathlib import Path
 
 SUBDIRECTORIES = ("tasks", "tmp", "home", "worker")
@@ -69,13 +69,6 @@ def _make_readable(directory: str) -> bool:
     finally:
         os.close(fd)
     return True
-
-
-def largest_over_limit(used: Mapping[str, int], limit: int) -> str | None:
-    """Return the largest directory if the total usage exceeds `limit` bytes, otherwise None."""
-    if sum(used.values()) <= limit:
-        return None
-    return max(used, key=lambda name: used[name])
 
 
 def find_host_pid(namespace_pid: int, pids: Iterable[int]) -> int | None:

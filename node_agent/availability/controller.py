@@ -53,6 +53,8 @@ class AvailabilityConfig:
     """Returns whether a desktop session exists. One may start after the agent."""
     defaults: Mapping[str, Any] = field(default_factory=dict)
     """`Policy` attributes from the agent's options. The administrator's defaults override them."""
+    sandboxed: bool = True
+    """See `Observation.sandboxed`."""
 
 
 class AvailabilityController:
@@ -129,6 +131,7 @@ class AvailabilityController:
             paused=self.paused,
             dedicated=self._config.dedicated,
             evicted=evicted,
+            sandboxed=self._config.sandboxed,
         )
         self.status = decide(self.policy, self._observation, self.status, now)
         return self.status.state

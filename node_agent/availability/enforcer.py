@@ -1,6 +1,6 @@
-"""Carries out the availability controller's decisions: starts, suspends, resumes and evicts the worker.
+"""Carries out the availability controller's decisions: starts, suspends, resumes and evicts all allocations.
 
-To *evict* is to migrate the tasks that can migrate and then kill the worker. `state_machine` describes the states.
+To *evict* is to migrate the tasks that can migrate and then kill the workers. `state_machine` describes the states.
 """
 
 from __future__ import annotations
@@ -12,14 +12,13 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from computemesh.models.node import HarvestState, NodeInfo, Sample
+from computemesh.node_agent.allocations.manager import AllocationManager
 from computemesh.node_agent.availability.controller import REMOTE_UID, AvailabilityController
 from computemesh.node_agent.connection.session import DriverSession
-from computemesh.node_agent.migration.manager import MigrationManager
 from computemesh.node_agent.monitor.activity import ActivityMonitor
 from computemesh.node_agent.monitor.inventory import list_interfaces, make_wake_on_lan_info
-from computemesh.node_agent.resources.allocation import Allocation
+from computemesh.node_agent.resources.capacity import Capacity
 from computemesh.node_agent.resources.manager import ResourceManager
-from computemesh.node_agent.worker.supervisor import WorkerSupervisor
 from computemesh.policy.model import Policy
 
 logger = logging.getLogger(__name__)
@@ -28,14 +27,10 @@ INPUT_POLL_INTERVAL = 0.05
 """Seconds. Tasks must be suspended within 250 ms of the owner's input."""
 RECENT_INPUT_AGE = 1.0
 """Seconds. Newer input is handled immediately, because the last sample may have missed it."""
-MIGRATION_START_TIMEOUT = 3.0
-"""Seconds that an eviction waits for the scheduler to start a migration."""
-MIGRATION_TIMEOUT = 30.0
-"""Seconds that an eviction waits for all migrations."""
 
 
 class PolicyEnforcer:
-    """Applies the owner's policy. `allocate` returns the resources to use and to advertise under a policy.
+    """Applies the owner's policy. `get_capacity` returns the resources to use and to advertise under a policy.
 
     Task processes are suspended synchronously, so that nothing can delay it. Steps that have to wait happen in `run`.
     """
@@ -44,14 +39,14 @@ class PolicyEnforcer:
         self,
         controller: AvailabilityController,
         activity: ActivityMonitor,
-        allocate: Callable[[Policy], tuple[Allocation, NodeInfo]],
+        get_capacity: Callable[[Policy], tuple[Capacity, NodeInfo]],
         resources: ResourceManager,
-        supervisor: WorkerSupervisor,
-        migration: MigrationManager,
+        allocations: AllocationManager,
         session: DriverSession,
     ) -> None:
-        self._controller, self._activity, self._allocate = controller, activity, allocate
-        self._resources, self._supervisor, self._migration, self._session = resources, supervisor, migration, session
+        self._controller, self._activity, self._get_capacity = controller, activity, get_capacity
+        self._resources, self._allocations, self._session = resources, allocations, session
+        self._evicting = False
         self.state = controller.state
         self.task_allowlist = controller.task_allowlist
         self._state_changed = asyncio.Event()
@@ -59,15 +54,14 @@ class PolicyEnforcer:
         self._interfaces = list_interfaces()
 
     @property
-    def accepting_tasks(self) -> bool:
-        """Whether the node is available and its worker is registered."""
-        return self.state is HarvestState.AVAILABLE and bool(self._supervisor.address)
+    def _evicted(self) -> bool:
+        return not self._allocations and not self._evicting
 
     def update(self, sample: Sample | None = None) -> None:
         """Evaluate and apply the policy for `sample`, or for the previous sample."""
         self._sample = sample or self._sample
         if self._sample is not None:
-            self._apply(self._controller.decide(self._sample, self._activity(), self._resources.pid is None))
+            self._apply(self._controller.decide(self._sample, self._activity(), self._evicted))
 
     def set_remote_pause(self, paused: bool) -> None:
         """Pause or resume at the owner's request through the driver. This cannot end a local pause."""
@@ -89,9 +83,7 @@ class PolicyEnforcer:
         while True:
             await asyncio.sleep(INPUT_POLL_INTERVAL)
             if self.state is HarvestState.AVAILABLE and (age := get_input_age()) is not None and age < RECENT_INPUT_AGE:
-                self._apply(
-                    self._controller.handle_input(age, self._activity.last_activity, self._resources.pid is None)
-                )
+                self._apply(self._controller.handle_input(age, self._activity.last_activity, self._evicted))
 
     async def run(self) -> None:
         """Complete each state transition. Runs until cancelled."""
@@ -99,13 +91,17 @@ class PolicyEnforcer:
             await self._state_changed.wait()
             self._state_changed.clear()
             if self.state is HarvestState.AVAILABLE:
-                self._resources.allocation, info = self._allocate(self._controller.policy)
+                self._resources.capacity, info = self._get_capacity(self._controller.policy)
                 self._advertise(info)
-                self._supervisor.enable()
+                self._allocations.resume()
             elif self.state is HarvestState.SUSPENDED:
-                await self._supervisor.finish_suspend()
-            elif self._resources.pid is not None:
+                await self._allocations.finish_suspend()
+            elif self.state is HarvestState.EVICTING and self._allocations:
+                self._evicting = True
                 await self._evict()
+                self._evicting = False
+            else:
+                self._allocations.suspend()
 
     def _apply(self, state: HarvestState) -> None:
         controller, connection = self._controller, self._session.connection
@@ -114,14 +110,12 @@ class PolicyEnforcer:
             connection.send_heartbeat()
         self._advertise(connection.info)
         self._resources.set_bandwidth_limit(controller.policy.network_rate)
-        self._supervisor.set_migratable_default(controller.policy.migratable)
+        self._allocations.apply_policy(self.task_allowlist.users, controller.policy.migratable)
         if state is self.state:
             return
-        previous, self.state = self.state, state
+        self.state, self._allocations.accepts_new = state, state is not HarvestState.EVICTING
         if state in (HarvestState.SUSPENDED, HarvestState.EVICTING) and not controller.status.grace:
-            self._supervisor.suspend()
-        elif state is HarvestState.AVAILABLE and previous is HarvestState.SUSPENDED:
-            self._supervisor.resume()
+            self._allocations.suspend()
         logger.info("Node state: %s. %s", state, controller.explain())
         self._state_changed.set()
         connection.send_heartbeat()
@@ -131,15 +125,13 @@ class PolicyEnforcer:
         self._session.connection.update_info(replace(info, wake_on_lan=wake_on_lan))
 
     async def _evict(self) -> None:
-        while self._supervisor.running_tasks and self._in_grace_period():  # noqa: ASYNC110 - the period can shrink
+        while self._allocations.running_tasks and self._in_grace_period():  # noqa: ASYNC110 - the period can shrink
             await asyncio.sleep(0.1)
-        self._supervisor.suspend()
-        # The scheduler migrates tasks only while heartbeats still list their worker.
-        await self._migration.wait_until_drained(MIGRATION_START_TIMEOUT, MIGRATION_TIMEOUT)
-        self._supervisor.address = ""
-        await self._session.sync()
-        await self._supervisor.evict()
-        logger.info("Evicted the worker")
+        self._allocations.suspend()
+        # A scheduler migrates tasks only while heartbeats still list their worker.
+        await self._allocations.wait_until_drained()
+        await self._allocations.evict(self._session.sync)
+        logger.info("Evicted all workers")
 
     def _in_grace_period(self) -> bool:
         status = self._controller.status

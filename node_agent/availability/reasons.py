@@ -138,6 +138,11 @@ def _describe_cause(
             return Reason(f"paused by its owner until {_format_time(paused_until, now)}", paused_until)
         case Cause.PAUSE:
             return Reason("paused by its owner until `mesh resume`")
+        case Cause.SANDBOX:
+            return Reason(
+                "no sandbox can hide this account's files from tasks (`mesh doctor` shows why; "
+                "`mesh join --allow-unsandboxed` shares the machine anyway)"
+            )
         case Cause.INPUT if observation.input_age is None:
             return Reason(
                 "user activity cannot be detected (use `mesh join --dedicated` if nobody works at this machine)"

@@ -6,7 +6,7 @@ The states are modeled on HTCondor's START, SUSPEND, CONTINUE and PREEMPT::
     blocked-by-policy   The machine is idle, but the policy forbids sharing.
     available           Tasks run.
     suspended           The owner is back or a resource is low. Tasks are stopped and may resume in place.
-    evicting            Tasks are moved to other nodes. This lasts until the worker has exited.
+    evicting            Tasks are moved to other nodes. This lasts until the workers have exited.
 
 Conditions on load, battery, temperature and free space have hysteresis, so that the state does not flap.
 """
@@ -49,6 +49,7 @@ class Cause(StrEnum):
     CALENDAR = "calendar"
     NETWORK = "network"
     PAUSE = "pause"
+    SANDBOX = "sandbox"
 
 
 GRACEFUL_CAUSES = frozenset({Cause.CALENDAR, Cause.NETWORK})
@@ -71,7 +72,9 @@ class Observation:
     paused: bool = False  # Whether the owner has paused sharing.
     dedicated: bool = False  # Whether the machine has no interactive owner to yield to.
     evicted: bool = False
-    """Whether the worker and all its tasks have exited."""
+    """Whether all allocations are gone."""
+    sandboxed: bool = True
+    """Whether the sandbox hides the owner's files, or the owner has chosen to share the machine without that."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -212,6 +215,8 @@ def _check_reserve(free: float | None, reserved: float) -> tuple[bool, bool]:
 def _find_causes(
     policy: Policy, observation: Observation, state: HarvestState, latches: dict[Cause, Latch], now: Timestamp
 ) -> tuple[Cause, ...]:
+    if not observation.sandboxed:
+        return (Cause.SANDBOX,)
     if observation.dedicated:
         return (Cause.PAUSE,) if observation.paused else ()
     causes: list[Cause] = [Cause.PAUSE] if observation.paused else []

@@ -119,6 +119,9 @@ def status(as_json: bool, home: Path | None) -> None:
     connection = "connected to" if reply["connected"] else "connecting to"
     tasks = format_count(reply["tasks"], "task")
     click.echo(f"{reply['name']}, {connection} the driver at {reply['driver']}, {tasks}. {reply['message']}")
+    for allocation in reply.get("allocations", ()):
+        usage = f"{format_count(allocation['slots'], 'slot')}, {format_count(allocation['running'], 'task')}"
+        click.echo(f"  {allocation['user']} (cluster {allocation['cluster']}): {allocation['state']}, {usage}")
     if reply["policy_error"]:
         click.secho(f"The policy file is invalid. Using the last valid policy. {reply['policy_error']}", fg="yellow")
     if reply.get("migration_policy_unmet"):
@@ -324,6 +327,11 @@ def _update_policy(home: Path | None, field: str, value: object) -> None:
     help="Share this machine at all times instead of only when it is idle.  [default: not-dedicated]",
 )
 @click.option(
+    "--allow-unsandboxed/--require-sandbox",
+    default=None,
+    help="Take work even if no sandbox can hide this account's files from tasks.  [default: require-sandbox]",
+)
+@click.option(
     "--threads",
     type=click.IntRange(min=1),
     metavar="N",
@@ -345,6 +353,7 @@ def join(
     tailscale: bool,
     name: str,
     dedicated: bool | None,
+    allow_unsandboxed: bool | None,
     threads: int | None,
     cpu: str,
     memory: str,
@@ -361,7 +370,8 @@ def join(
     driver on the local network. The agent runs until you press Ctrl-C or run `mesh leave`.
 
     The first join requires --token and --ca. An administrator gets the full command from `mesh token create`. After
-    that, `mesh join` alone is enough: --cpu, --threads, --memory, --site, --pool and --dedicated are remembered.
+    that, `mesh join` alone is enough: --cpu, --threads, --memory, --site, --pool, --dedicated and
+    --allow-unsandboxed are remembered.
     """
     from computemesh import config
 
@@ -370,7 +380,20 @@ def join(
     from computemesh.node_agent.cli.join import JoinOptions, join_as_service, run_agent
 
     options = JoinOptions(
-        host or "", token, ca, name, dedicated, threads, cpu, memory, site, pools, plain_logs, tailscale, self_test
+        host or "",
+        token,
+        ca,
+        name,
+        dedicated,
+        threads,
+        cpu,
+        memory,
+        site,
+        pools,
+        plain_logs,
+        tailscale,
+        self_test,
+        allow_unsandboxed,
     )
     if install_service:
         node = join_as_service(options, home)

@@ -20,6 +20,7 @@ from random import Random
 import psutil
 
 from computemesh import config
+from computemesh.environments.builder import default_directory
 from computemesh.exceptions import (
     AgentNotRunningError,
     ComputeMeshError,
@@ -36,14 +37,13 @@ from computemesh.node_agent.control_server import send_command
 from computemesh.node_agent.deploy.install import current_installation, get_install_paths, is_root
 from computemesh.node_agent.deploy.upgrade import pop_upgrade_events, switch_version
 from computemesh.node_agent.logs import configure_agent_logging
-from computemesh.node_agent.migration.helper.settings import find_user_directory
 from computemesh.node_agent.monitor.gpu import find_gpus
 from computemesh.node_agent.monitor.inventory import collect_node_info, get_core_speed, get_cpu_model
 from computemesh.node_agent.platforms.linux.cgroups import CgroupLimits, lowers_priority, probe_mechanism
 from computemesh.node_agent.platforms.processes import die_with_parent
 from computemesh.node_agent.platforms.services import get_default_service, install, list_services, uninstall
-from computemesh.node_agent.resources.allocation import Allocation, CpuShare, parse_cpu_share, parse_memory_limit
-from computemesh.node_agent.resources.sandbox import select_sandbox
+from computemesh.node_agent.resources.capacity import Capacity, CpuShare, parse_cpu_share, parse_memory_limit
+from computemesh.node_agent.resources.sandbox import is_sandbox_acceptable, select_sandbox
 from computemesh.node_agent.status import open_status_line
 from computemesh.sandbox.layers import Layer, work_directory
 from computemesh.security.certificates import Role
@@ -60,7 +60,7 @@ from computemesh.utils.concurrency import LockHeldError, file_lock
 logger = logging.getLogger("computemesh.node_agent")
 
 
-SAVED_OPTIONS = ("dedicated", "threads", "cpu", "memory", "site", "pools")
+SAVED_OPTIONS = ("dedicated", "threads", "cpu", "memory", "site", "pools", "allow_unsandboxed")
 """Options that are remembered for the next join."""
 OPTIONS_FILE = "node/join-options.json"
 AGENT_FILES = ("policy.toml", "logs/agent.log*", "logs/worker.log*", "logs/launchd.log")
@@ -85,6 +85,7 @@ class JoinOptions:
     plain_logs: bool
     tailscale: bool = False
     self_test: bool = False
+    allow_unsandboxed: bool | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -190,7 +191,7 @@ def _run(cli_options: JoinOptions, directory: Path) -> Path | None:
     speed = get_core_speed(directory / "node" / "benchmark.json", get_cpu_model())
     gpus = find_gpus()
     dedicated = bool(options.dedicated)
-    sandbox = select_sandbox(directory, memory, migratable_tasks=find_user_directory())
+    sandbox = select_sandbox(directory, memory)
     quota = share.quota if share.throttled else None
     priority = probe_mechanism(CgroupLimits(dedicated, quota, memory, sandbox.limits.processes, lower_priority))
     logger.info("Task priority mechanism: %s", priority)
@@ -201,9 +202,10 @@ def _run(cli_options: JoinOptions, directory: Path) -> Path | None:
         home=directory,
         identity=identity,
         info=info,
-        allocation=Allocation(share, memory),
+        capacity=Capacity(share, memory),
         total_memory=psutil.virtual_memory().total,
         sandbox=sandbox,
+        sandboxed=is_sandbox_acceptable(sandbox, bool(options.allow_unsandboxed)),
         dedicated=dedicated,
         sample_interval=config.get_seconds("agent.sample-interval"),
         idle_after=config.get_seconds("agent.idle-after"),
@@ -349,7 +351,7 @@ def uninstall_agent(home: Path) -> list[str]:
         uninstall(definition)
     with contextlib.suppress(AgentNotRunningError):
         leave(home, forget=True)
-    for directory in (home / "node", home / "work", work_directory(home, 0, Layer.LANDLOCK)):
+    for directory in (home / "node", home / "work", work_directory(home, 0, Layer.LANDLOCK), default_directory(home)):
         shutil.rmtree(directory, ignore_errors=True)
     for pattern in AGENT_FILES:
         for file in home.glob(pattern):

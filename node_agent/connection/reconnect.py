@@ -89,14 +89,13 @@ class Reconnector:
             logger.warning("%s", last_error)
             await self._wait()
 
-    async def renew_certificates(self, on_renewed: Callable[[], None]) -> None:
+    async def renew_certificates(self) -> None:
         """Renew the certificate halfway through its lifetime. Runs until cancelled."""
         while True:
             if self.identity.renewal_due(time.time()):
                 try:
                     await asyncio.to_thread(renew, self.identity)
                     logger.info("Renewed the node certificate")
-                    on_renewed()
                 except DriverError as error:
                     logger.warning("Cannot renew the node certificate: %s", error)
             await asyncio.sleep(RENEWAL_CHECK_INTERVAL)

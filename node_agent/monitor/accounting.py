@@ -18,6 +18,8 @@ class TrackedProcess:
 
     pid: int
     usage: ProcessStats
+    root: int = 0
+    """PID of the tree's root."""
 
 
 class ProcessAccounting:
@@ -49,6 +51,10 @@ class ProcessAccounting:
         """Return whether `root` is the root of a tracked tree."""
         return root in self._roots
 
+    def get_cpu_time(self, root: int) -> float:
+        """Return the CPU seconds of a tree as of the last sample."""
+        return self._roots.get(root, 0.0)
+
     def sample(self) -> tuple[float, list[TrackedProcess]]:
         """Return the total CPU seconds, including the agent's, and the current processes."""
         processes: list[TrackedProcess] = []
@@ -62,7 +68,7 @@ class ProcessAccounting:
 def sample_tree(root: int) -> list[TrackedProcess]:
     """Return the usage of `root` and its descendants, parents first."""
     usages = ((pid, get_usage(pid)) for pid in walk_tree(root))
-    return [TrackedProcess(pid, usage) for pid, usage in usages if usage is not None]
+    return [TrackedProcess(pid, usage, root) for pid, usage in usages if usage is not None]
 
 
 def read_pss(pid: int) -> int | None:
@@ -82,19 +88,3 @@ def measure_tree_memory(roots: Iterable[int]) -> int:
     """Return the memory of the trees in bytes. Uses RSS where PSS is unreadable, as for other users' processes."""
     members = (member for root in roots for member in sample_tree(root))
     return sum(read_pss(member.pid) or member.usage.memory for member in members)
-
-
-def select_oom_victim(
-    members: list[TrackedProcess], limit: int, get_pss: Callable[[int], int | None] = read_pss
-) -> tuple[TrackedProcess, int] | None:
-    """Return the largest process and the total memory if the total exceeds `limit` bytes, otherwise None.
-
-    RSS is checked first, because it is already known and is an upper bound of PSS.
-    """
-    if sum(member.usage.memory for member in members) <= limit:
-        return None
-    sizes = {member.pid: get_pss(member.pid) or member.usage.memory for member in members}
-    total = sum(sizes.values())
-    if total <= limit:
-        return None
-    return max(members, key=lambda member: sizes[member.pid]), total

@@ -22,7 +22,7 @@ from computemesh import config
 from computemesh.models.node import NetworkInterface, NodeInfo, WakeOnLanInfo
 from computemesh.net.api_client import local_versions
 from computemesh.node_agent.monitor.gpu import GpuMonitor
-from computemesh.node_agent.resources.allocation import CpuShare
+from computemesh.node_agent.resources.capacity import CpuShare
 from computemesh.policy.model import Policy
 from computemesh.policy.schedule import Calendar, validate_timezone
 from computemesh.security.credentials import write_private

@@ -6,18 +6,18 @@ import contextlib
 import sys
 import time
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
+from weakref import WeakKeyDictionary
 
 import psutil
 
 from computemesh.exceptions import ComputeMeshError, ConfigurationError
-from computemesh.node_agent.migration.manager import MigrationManager
+from computemesh.node_agent.allocations.allocation import Allocation
+from computemesh.node_agent.allocations.manager import AllocationManager
 from computemesh.node_agent.monitor.accounting import TrackedProcess
 from computemesh.node_agent.platforms.processes import LINUX, walk_tree
-from computemesh.node_agent.resources.manager import ResourceManager
-from computemesh.node_agent.worker.supervisor import WorkerSupervisor
 from computemesh.protocol.agent import (
     CommandAck,
     OwnerCommand,
@@ -31,6 +31,7 @@ from computemesh.protocol.base import Message
 from computemesh.protocol.worker import ListTaskProcesses, TaskProcessList, TaskProcessRef
 
 MAX_PROCESSES = 100
+MAX_KEY_LENGTH = 1000
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,6 +124,17 @@ def map_namespace_pids(pids: Iterable[int]) -> dict[int, int]:
     return host_pids
 
 
+@dataclass
+class _WorkerTasks:
+    """The explorer's state for one allocation."""
+
+    processes: tuple[TaskProcessRef, ...] = ()
+    pending: list[ThrottleTask] = field(default_factory=list)
+    """Commands that wait for the worker's next list of task processes."""
+    throttled: dict[str, int] = field(default_factory=dict)
+    """Root PIDs of the throttled and paused tasks, by key."""
+
+
 class ProcessExplorer:
     """Handles the driver's process commands. Processes are reported only while a client watches this node.
 
@@ -130,24 +142,18 @@ class ProcessExplorer:
     """
 
     def __init__(
-        self,
-        supervisor: WorkerSupervisor,
-        resources: ResourceManager,
-        migration: MigrationManager,
-        send: Callable[[Message], bool],
-        set_paused: Callable[[bool], None],
+        self, allocations: AllocationManager, send: Callable[[Message], bool], set_paused: Callable[[bool], None]
     ) -> None:
-        self._supervisor, self._send, self._set_paused = supervisor, send, set_paused
-        self._resources, self._migration = resources, migration
+        self._allocations, self._send, self._set_paused = allocations, send, set_paused
         self._watch_deadline = float("-inf")
-        self._task_processes: tuple[TaskProcessRef, ...] = ()
-        self._pending: list[ThrottleTask] = []
-        """Commands that wait for the worker's next list of task processes."""
-        self._throttled: dict[str, int] = {}
-        """Root PIDs of the throttled and paused tasks, by key."""
+        self._tasks: WeakKeyDictionary[Allocation, _WorkerTasks] = WeakKeyDictionary()
         self._previous_cpu: dict[int, float] = {}
         self._last_report_time = 0.0
-        supervisor.subscribe(TaskProcessList, self._handle_task_processes)
+        allocations.subscribe(self._add_allocation)
+
+    def _add_allocation(self, allocation: Allocation) -> None:
+        self._tasks[allocation] = _WorkerTasks()
+        allocation.supervisor.subscribe(TaskProcessList, partial(self._handle_task_processes, allocation))
 
     def handle_command(self, command: ProcessCommand) -> None:
         """Handle a command from the driver."""
@@ -156,12 +162,14 @@ class ProcessExplorer:
                 self._watch_deadline = time.monotonic() + seconds
             case OwnerCommand(request_id=request_id, pause=pause):
                 self._run_and_acknowledge(request_id, lambda: self._set_paused(pause))
-            case ThrottleTask() if self._resources.pid is None or self._resources.suspended:
-                error = "No tasks are running on this node, because its worker is suspended or stopped."
-                self._send(CommandAck(request_id=command.request_id, error=error))
             case ThrottleTask():
-                self._pending.append(command)
-                self._supervisor.send(ListTaskProcesses())
+                allocation = self._allocations.get(command.cluster)
+                if allocation is None or allocation.tree.pid is None or allocation.tree.suspended:
+                    error = "No tasks are running on this node, because its worker is suspended or stopped."
+                    self._send(CommandAck(request_id=command.request_id, error=error))
+                else:
+                    self._tasks[allocation].pending.append(command)
+                    allocation.supervisor.send(ListTaskProcesses())
 
     def _run_and_acknowledge(self, request_id: int, action: Callable[[], None]) -> None:
         error = ""
@@ -174,8 +182,9 @@ class ProcessExplorer:
     def update(self, members: list[TrackedProcess]) -> None:
         """Report the processes if a client is watching. Called once per sample."""
         watched = time.monotonic() < self._watch_deadline
-        if watched or self._throttled:
-            self._supervisor.send(ListTaskProcesses())
+        for allocation in self._allocations:
+            if watched or self._tasks[allocation].throttled:
+                allocation.supervisor.send(ListTaskProcesses())
         if watched:
             self._send_process_list(members)
         else:
@@ -183,60 +192,67 @@ class ProcessExplorer:
 
     def _send_process_list(self, members: list[TrackedProcess]) -> None:
         details = {member.pid: detail for member in members if (detail := inspect_process(member.pid)) is not None}
-        now, running = time.monotonic(), self._resolve_task_pids()
+        now, task_keys, duty_cycles = time.monotonic(), dict[int, str](), dict[int, float]()
+        clusters: dict[int, str] = {}
+        for allocation in self._allocations:
+            tree = allocation.tree
+            task_keys |= {pid: key[:MAX_KEY_LENGTH] for key, pid in self._resolve_task_pids(allocation)}
+            duty_cycles |= tree.throttle.task_fractions | dict.fromkeys(tree.external.get_paused(), 0.0)
+            clusters |= dict.fromkeys(tree.get_roots(), allocation.cluster)
         infos = build_process_list(
             members,
             details,
             self._previous_cpu,
             now - self._last_report_time if self._previous_cpu else 0.0,
             time.time(),
-            {pid: key for key, pid in running},
-            self._supervisor.main_pids,
-            self._get_duty_cycles(),
+            task_keys,
+            frozenset(pid for allocation in self._allocations for pid in allocation.supervisor.main_pids),
+            duty_cycles,
         )
         self._previous_cpu, self._last_report_time = {pid: detail.cpu for pid, detail in details.items()}, now
-        self._send(ProcessList(processes=tuple(infos[:MAX_PROCESSES]), omitted=max(0, len(infos) - MAX_PROCESSES)))
+        roots = {member.pid: member.root for member in members}
+        listed = tuple(replace(info, cluster=clusters.get(roots[info.pid], "")) for info in infos[:MAX_PROCESSES])
+        self._send(ProcessList(processes=listed, omitted=len(infos) - len(listed)))
 
-    def _get_duty_cycles(self) -> dict[int, float]:
-        migratable = self._migration.registry.list_processes()
-        return {**self._resources.throttle.task_fractions, **{entry.pid: 0.0 for entry in migratable if entry.paused}}
-
-    def _resolve_task_pids(self) -> list[tuple[str, int]]:
-        """Return the key and host PID of each task process that still exists."""
-        root = self._resources.pid
+    def _resolve_task_pids(self, allocation: Allocation) -> list[tuple[str, int]]:
+        """Return the key and host PID of each task process that still exists in the allocation."""
+        root, migratable = allocation.tree.pid, allocation.tree.external.get_roots()
         host_pids = map_namespace_pids(walk_tree(root)) if root is not None else {}
         task_pids = [
-            (ref.key, self._migration.get_pid(ref.name) if ref.name else host_pids.get(ref.pid))
-            for ref in self._task_processes
+            (ref.key, migratable.get(ref.name) if ref.name else host_pids.get(ref.pid))
+            for ref in self._tasks[allocation].processes
         ]
         return [(key, pid) for key, pid in task_pids if pid is not None]
 
-    def _handle_task_processes(self, message: TaskProcessList) -> None:
+    def _handle_task_processes(self, allocation: Allocation, message: TaskProcessList) -> None:
         """Apply the pending commands, and remove the throttle from finished tasks."""
-        self._task_processes = message.processes
-        commands, self._pending = self._pending, []
+        tasks = self._tasks[allocation]
+        tasks.processes = message.processes
+        commands, tasks.pending = tasks.pending, []
         for command in commands:
-            self._run_and_acknowledge(command.request_id, partial(self._throttle, command.key, command.duty_cycle))
+            throttle = partial(self._throttle, allocation, command.key, command.duty_cycle)
+            self._run_and_acknowledge(command.request_id, throttle)
         running = {ref.key for ref in message.processes}
-        for key in self._throttled.keys() - running:
+        for key in tasks.throttled.keys() - running:
             # The process may be reused for another task.
-            self._resources.throttle.throttle_task(self._throttled.pop(key), 1.0)
+            allocation.tree.throttle.throttle_task(tasks.throttled.pop(key), 1.0)
 
-    def _throttle(self, key: str, duty_cycle: float) -> None:
-        name = next((ref.name for ref in self._task_processes if ref.key == key), "")
-        pid = dict(self._resolve_task_pids()).get(key)
-        if pid is None:
+    def _throttle(self, allocation: Allocation, key: str, duty_cycle: float) -> None:
+        tasks = self._tasks[allocation]
+        name = next((ref.name for ref in tasks.processes if ref.key == key), "")
+        pid = dict(self._resolve_task_pids(allocation)).get(key)
+        if pid is None or pid == allocation.tree.pid:
             raise ConfigurationError(f"Task {key} is no longer running on this node.")
         if name:  # only migratable processes have a name
             if 0 < duty_cycle < 1:
                 raise ConfigurationError(
                     f"Task {key} is migratable and cannot be throttled. Pause or migrate it instead."
                 )
-            self._migration.registry.set_paused(name, duty_cycle == 0)
+            allocation.tree.external.set_paused(name, duty_cycle == 0)
             return
         if sys.platform == "win32":
             raise ConfigurationError("Tasks on Windows cannot be throttled or paused. Stop the task instead.")
-        self._resources.throttle.throttle_task(pid, duty_cycle)
-        self._throttled.pop(key, None)
+        allocation.tree.throttle.throttle_task(pid, duty_cycle)
+        tasks.throttled.pop(key, None)
         if duty_cycle < 1:
-            self._throttled[key] = pid
+            tasks.throttled[key] = pid

@@ -100,7 +100,6 @@ class CpuThrottle:
         self.stop()
         self._root, self._fraction = root, fraction
         if fraction < 1 or self._bandwidth.duty_cycling:
-            self._bandwidth.reset()
             cycle = duty_cycle(root, fraction, self._bandwidth.is_exceeded, self._suspended, self._walk_unthrottled)
             self._cycles[root] = asyncio.create_task(cycle)
         for pid in self.task_fractions:

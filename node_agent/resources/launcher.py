@@ -1,13 +1,13 @@
 """Restricts this process and then runs a command: ``python -m computemesh.node_agent.resources.launcher COMMAND``.
 
 The launcher waits for one line of `LaunchConfig` on stdin, which gives the agent time to move it into its cgroup. The
-rest of stdin belongs to the command.
+rest of stdin belongs to the command. The launcher runs with the agent's Python, so no code from a user's environment
+runs before the restrictions apply.
 """
 
 from __future__ import annotations
 
 import os
-import runpy
 import signal
 import subprocess
 import sys
@@ -25,6 +25,7 @@ class LaunchConfig(msgspec.Struct, frozen=True):
     lower_priority: bool
     dedicated: bool  # Whether the machine has no interactive owner to yield to.
     confinement: Confinement | None  # The permissions in the sandbox, or None without a sandbox.
+    variables: dict[str, str] = {}  # Environment variables of the command. They must not affect the launcher.
 
 
 def _main(command: list[str]) -> None:
@@ -37,11 +38,8 @@ def _main(command: list[str]) -> None:
         os.chdir(os.environ["HOME"])
     # This comes last because changing the user clears the parent death signal.
     die_with_parent(config.parent_pid)
-    if command[0] == "-m":
-        # exec would make the process dumpable again, so that its children could read its memory.
-        sys.argv = command[1:]
-        runpy.run_module(command[1], run_name="__main__", alter_sys=True)
-    elif sys.platform == "win32":
+    os.environ.update(config.variables)
+    if sys.platform == "win32":
         sys.exit(subprocess.call(command))
     else:
         for signum in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores these, and exec would preserve that

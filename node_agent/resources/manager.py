@@ -1,4 +1,4 @@
-"""Runs a command as a sandboxed process tree with limits on CPU, memory, disk and bandwidth."""
+"""Enforces the node's limits on CPU, memory, disk and bandwidth for all process trees together."""
 
 from __future__ import annotations
 
@@ -6,27 +6,18 @@ import asyncio
 import logging
 import os
 import shutil
-import sys
 import time
-from asyncio.subprocess import PIPE, Process
-from collections.abc import Awaitable, Callable, Sequence
+from collections import Counter
+from collections.abc import Callable
 from pathlib import Path
-from typing import cast
 
-import msgspec
-
-from computemesh.node_agent.monitor.accounting import (
-    ProcessAccounting,
-    TrackedProcess,
-    measure_tree_memory,
-    select_oom_victim,
-)
+from computemesh.node_agent.monitor.accounting import ProcessAccounting, TrackedProcess, measure_tree_memory, read_pss
 from computemesh.node_agent.platforms import processes
 from computemesh.node_agent.platforms.linux.cgroups import Cgroup, CgroupLimits, create_cgroup, lowers_priority
-from computemesh.node_agent.resources import launcher
-from computemesh.node_agent.resources.allocation import Allocation
 from computemesh.node_agent.resources.bandwidth import BandwidthLimiter
-from computemesh.node_agent.resources.cpu import CpuThrottle
+from computemesh.node_agent.resources.capacity import Capacity
+from computemesh.node_agent.resources.shares import Consumer, CpuBudget, select_victim, update_budget
+from computemesh.node_agent.resources.tree import ProcessTree
 from computemesh.protocol.base import NodeEvent
 from computemesh.sandbox import scratch
 from computemesh.sandbox.layers import Layer, Sandbox
@@ -47,57 +38,29 @@ def is_disk_full(directory: Path) -> bool:
     return False
 
 
-def make_environment(node: str, allocation: Allocation) -> dict[str, str]:
-    """Return the variables that name the node and restrict libraries to the allocated threads and GPUs."""
-    variables = dict.fromkeys(THREAD_VARIABLES, str(allocation.cpu.threads))
-    if allocation.gpus is not None:
-        variables["CUDA_VISIBLE_DEVICES"] = ",".join(map(str, range(allocation.gpus)))
+def make_environment(node: str, capacity: Capacity) -> dict[str, str]:
+    """Return the variables that name the node and restrict libraries to the shared threads and GPUs."""
+    variables = dict.fromkeys(THREAD_VARIABLES, str(capacity.cpu.threads))
+    if capacity.gpus is not None:
+        variables["CUDA_VISIBLE_DEVICES"] = ",".join(map(str, range(capacity.gpus)))
     # Text encoding must not depend on the node: Windows would use a legacy code page for pipes and files.
     variables |= {"PYTHONUTF8": "1", "PYTHONIOENCODING": "utf-8:surrogateescape"}
     return {**variables, "PYTHONUNBUFFERED": "1", "COMPUTEMESH_NODE": node}
 
 
-class ExternalProcesses:
-    """Process trees that share a command's limits and lifetime but do not descend from it.
-
-    The subclass `MigrationIntegration` provides the migratable tasks. This base class has no trees.
-    """
-
-    def get_roots(self) -> dict[str, int]:
-        """Return the root PID of each tree, by the name of its scratch directory."""
-        return {}
-
-    def suspend(self) -> None:
-        """Suspend all trees."""
-
-    def resume(self) -> None:
-        """Resume all trees."""
-
-    def kill(self, pid: int) -> None:
-        """Kill a process, which may be external or not, and its descendants."""
-        processes.kill_tree(pid)
-
-    def kill_stale(self) -> None:
-        """Kill the trees that a crashed agent left behind."""
-
-    async def kill_all(self) -> None:
-        """Kill all trees, because the command has exited."""
-
-
 class ResourceManager:
-    """Runs one command at a time, normally the Dask worker, within an allocation.
+    """Keeps all process trees within the node's capacity, and each tree within its share of it.
 
-    Call `prepare` and then `run` for each command. Call `enforce` periodically, and run `enforce_disk_limit` as a task.
+    Call `enforce` and `share_cpu` after each sample, and run `enforce_disk_limit` as a task.
 
     Parameters
     ----------
     cgroup_name
         Name of the cgroup to create. It must end in the agent's PID, by which stale cgroups are recognized.
-    sandbox, allocation
-        Isolation and limits. A sandbox's `layer` is its mechanism, such as bubblewrap.
-        Two managers must not share a sandbox's work directory.
+    sandbox
+        The template of the trees' sandboxes. Its limits on disk space and processes apply to all trees together.
     dedicated
-        Whether the machine has no interactive user, so that the command needs no idle priority.
+        Whether the machine has no interactive user, so that the trees need no idle priority.
     report
         Receives an event when a process is killed for exceeding a limit.
     """
@@ -107,242 +70,196 @@ class ResourceManager:
         node: str,
         cgroup_name: str,
         sandbox: Sandbox,
-        allocation: Allocation,
+        capacity: Capacity,
         dedicated: bool,
         accounting: ProcessAccounting,
         report: Callable[[NodeEvent], None],
     ) -> None:
-        self._node, self._cgroup_name, self._accounting, self._report = node, cgroup_name, accounting, report
-        self.sandbox, self.allocation, self.dedicated = sandbox, allocation, dedicated
-        self.external = ExternalProcesses()
+        self._cgroup_name, self._report = cgroup_name, report
+        self.node, self.accounting = node, accounting
+        self.sandbox, self.capacity, self.dedicated = sandbox, capacity, dedicated
         self.bandwidth = BandwidthLimiter()
-        self.throttle = CpuThrottle(self.bandwidth, lambda: self.suspended)
-        self.suspended = False
-        self.starting = False
-        """Whether a child process may exist that `pid` does not report yet."""
-        self._fully_suspended = False
-        self._process: Process | None = None
+        self.enabled = asyncio.Event()
+        """Set while commands may start. A command that starts at another time is suspended at once."""
+        self._trees: list[ProcessTree] = []
         self._cgroup: Cgroup | None = None
+        self._prepared = self._has_quota = False
         self._cores = frozenset(os.sched_getaffinity(0)) if processes.LINUX else frozenset()
         self._owner_present = False
         self._affinity_passes = 0
-
-    @property
-    def pid(self) -> int | None:
-        """The root of the process tree, from its start until its cleanup is complete."""
-        return self._process.pid if self._process is not None else None
+        self._cpu_times: dict[int, float] = {}
 
     @property
     def environment(self) -> dict[str, str]:
-        """The variables that are added to the sandbox's environment."""
-        return make_environment(self._node, self.allocation)
+        """The variables that are added to each sandbox's environment."""
+        return make_environment(self.node, self.capacity)
 
     @property
     def cpu_duty_cycling(self) -> bool:
         """Whether the CPU limit is enforced by signals because there is no cgroup quota."""
-        return self.allocation.cpu.throttled and not (self._cgroup is not None and self._cgroup.has_quota)
+        return self.capacity.cpu.throttled and not self._has_quota
 
-    def get_main_pids(self) -> frozenset[int]:
-        """Return the command's own process and the sandbox processes above it."""
-        chain = [] if self.pid is None else [self.pid]
-        depth = 3 if self.sandbox.layer is Layer.BUBBLEWRAP else 1  # bubblewrap adds a monitor and an init process
-        while 0 < len(chain) < depth and (children := processes.list_children(chain[-1])):
-            chain.append(children[0])
-        return frozenset(chain)
+    @property
+    def starting(self) -> bool:
+        """Whether a child process may exist that is not tracked yet."""
+        return any(tree.starting for tree in self._trees)
+
+    def add_tree(self, user: str, sandbox: Sandbox) -> ProcessTree:
+        """Create a tree for the mesh user `user`."""
+        self._trees.append(ProcessTree(self, user, sandbox))
+        return self._trees[-1]
+
+    def remove_tree(self, tree: ProcessTree) -> None:
+        """Forget a tree whose last command has exited."""
+        self._trees.remove(tree)
+        self._remove_unused_cgroup()
 
     def get_free_memory(self) -> int:
-        """Return the unused part of the allocation's memory in bytes."""
-        return self.allocation.memory - measure_tree_memory([self.pid or 0, *self.external.get_roots().values()])
+        """Return the unused part of the shared memory limit in bytes."""
+        return self.capacity.memory - measure_tree_memory(root for tree in self._trees for root in tree.get_roots())
 
     def prepare(self) -> None:
-        """Create the cgroup and empty sandbox directories, or raise OSError."""
-        cpu = self.allocation.cpu
+        """Create the cgroup unless it exists. It is removed when no command is running."""
+        if self._prepared:
+            return
+        cpu = self.capacity.cpu
         quota = cpu.quota if cpu.throttled else None
         limits = CgroupLimits(
-            self.dedicated, quota, self.allocation.memory, self.sandbox.limits.processes, lowers_priority()
+            self.dedicated, quota, self.capacity.memory, self.sandbox.limits.processes, lowers_priority()
         )
         cgroup, _ = create_cgroup(self._cgroup_name, limits)
         self._cgroup = self.bandwidth.attach(cgroup)
+        self.bandwidth.reset()
+        self._prepared, self._has_quota = True, self._cgroup is not None and self._cgroup.has_quota
         if cpu.throttled:
             method = "duty cycling" if self.cpu_duty_cycling else "a cgroup quota"
             logger.info("Limiting CPU to %.2f cores with %s", cpu.quota, method)
-        self.external.kill_stale()
-        self.sandbox.prepare()
-
-    async def run(self, command: Sequence[str], communicate: Callable[[Process], Awaitable[object]]) -> int:
-        """Run a command until it exits, then kill its remaining processes and delete its files.
-
-        Cancellation kills the command.
-
-        Parameters
-        ----------
-        command
-            A program and its arguments, or ``["-m", module, ...]`` for a module of the agent's Python.
-        communicate
-            Called with the new process. The awaitable must read its stdout and stderr until they close.
-
-        Returns
-        -------
-        int
-            The exit code, or the negated number of the signal that killed the command.
-        """
-        process = await self._spawn(command)
-        bubblewrap = self.sandbox.layer is Layer.BUBBLEWRAP
-        communication = None
-        try:
-            # The launcher waits for its configuration, so no process can start outside the cgroup.
-            if self._cgroup is not None:
-                self._cgroup.add(process.pid)
-            self._start_throttle(process.pid)
-            confinement = None if self.sandbox.layer is Layer.OFF else self.sandbox.confinement
-            parent_pid = 1 if bubblewrap else os.getpid()  # bubblewrap's init process is PID 1 in the sandbox
-            config = launcher.LaunchConfig(parent_pid, lowers_priority(), self.dedicated, confinement)
-            cast(asyncio.StreamWriter, process.stdin).write(msgspec.json.encode(config) + b"\n")
-            communication = asyncio.gather(communicate(process), return_exceptions=True)
-            code = await process.wait()
-        finally:
-            self.throttle.reset()
-            if process.returncode is None:
-                processes.kill_tree(process.pid)
-                await process.wait()
-            self._accounting.untrack(process.pid)
-            # This must precede the next await: a stopping agent waits only for the process to exit.
-            if self._cgroup is not None:
-                self._cgroup.kill()
-            await self.external.kill_all()
-            self.sandbox.clean_up()
-            if communication is not None:
-                await communication
-            self._process, self.suspended = None, False
-        return 128 - code if bubblewrap and code > 128 else code  # bubblewrap reports signal N as 128 + N
-
-    async def _spawn(self, command: Sequence[str]) -> Process:
-        self.starting = True
-        try:
-            self._process = await asyncio.create_subprocess_exec(
-                *self.sandbox.command([sys.executable, "-m", launcher.__name__, *command]),
-                stdin=PIPE,
-                stdout=PIPE,
-                stderr=PIPE,
-                env={**self.sandbox.environment(os.environ), **self.environment},
-                start_new_session=True,
-            )
-            self._accounting.track(self._process.pid)
-        finally:
-            self.starting = False
-        self._affinity_passes = AFFINITY_PASSES
-        return self._process
 
     def adopt(self, pid: int, join_cgroup: bool) -> None:
-        """Apply the CPU affinity, and optionally the cgroup, to an external process tree."""
+        """Apply the CPU affinity, and optionally the cgroup, to a new process and its descendants."""
+        self.prepare()
         if self._cgroup is not None and join_cgroup:
             self._cgroup.add(pid)
         self._set_affinity(pid)
+        self._affinity_passes = AFFINITY_PASSES
 
-    def kill(self) -> None:
-        """Kill the process tree, even if it is suspended."""
-        self.suspended = False
-        if self._process is not None and self._process.returncode is None:
-            processes.kill_tree(self._process.pid)
+    def handle_exit(self, pid: int) -> None:
+        """Stop tracking a command that has exited."""
+        self.accounting.untrack(pid)
+        self._remove_unused_cgroup()
 
-    async def wait(self) -> None:
-        """Wait until the command has exited. Its cleanup may still be running."""
-        if self._process is not None:
-            await self._process.wait()
+    def _remove_unused_cgroup(self) -> None:
+        if not any(tree.running for tree in self._trees):
+            if self._cgroup is not None:
+                self._cgroup.kill()
+            self._cgroup, self._prepared = None, False
 
-    def suspend(self, exempt: frozenset[int] = frozenset()) -> None:
-        """Suspend all processes at once. Those in `exempt` continue until `finish_suspend`."""
-        if self.pid is None or self.suspended:
-            return
-        self.suspended, self._fully_suspended = True, not exempt
-        self.throttle.stop()
-        processes.suspend_trees([self.pid], exempt)
-        self.external.suspend()
-        # The duty cycle may have stopped the exempt processes, and an idle cgroup gets no CPU on a busy machine.
-        processes.resume_processes(exempt)
-        if exempt and self._cgroup is not None:
-            self._cgroup.boost()
-
-    def end_exemption(self) -> None:
-        """Let the next call of `enforce` suspend the exempt processes."""
-        self._fully_suspended = True
-
-    def finish_suspend(self) -> None:
-        """Suspend the exempt processes now."""
-        self.end_exemption()
-        self._suspend_remaining()
-        if self._cgroup is not None:
-            self._cgroup.unboost()
-
-    def _suspend_remaining(self) -> None:
-        if self.suspended and self._fully_suspended and self.pid is not None:
-            processes.suspend_trees([self.pid])
-            self.external.suspend()
+    def suspend(self) -> None:
+        """Suspend the trees that are not suspended yet, and let no command start."""
+        self.enabled.clear()
+        for tree in self._trees:
+            tree.suspend()
 
     def resume(self) -> None:
-        """Resume all processes."""
-        self.suspended = False
-        if self.pid is None:
-            return
+        """Resume the suspended trees, and let commands start."""
+        self.enabled.set()
+        self.bandwidth.reset()
+        for tree in self._trees:
+            if tree.suspended:
+                tree.resume()
+        self.update_boost()
+
+    def update_boost(self) -> None:
+        """Lift the idle priority while processes are exempt from a suspension, so that they get CPU time."""
         if self._cgroup is not None:
-            self._cgroup.unboost()
-        processes.resume_tree(self.pid)
-        self.external.resume()
-        self._start_throttle(self.pid)
+            exempt = any(tree.has_exempt_processes for tree in self._trees)
+            (self._cgroup.boost if exempt else self._cgroup.unboost)()
 
     def set_bandwidth_limit(self, rate: float) -> None:
         """Limit the traffic to `rate` bits per second."""
-        if self.bandwidth.set_rate(rate) and self.pid is not None and not self.suspended:
-            self._start_throttle(self.pid)
+        if self.bandwidth.set_rate(rate):
+            self.bandwidth.reset()
+            for tree in self._trees:
+                tree.restart_throttle()
 
-    def _start_throttle(self, root: int) -> None:
-        self.throttle.start(root, self.allocation.cpu.thread_speed if self.cpu_duty_cycling else 1.0)
+    def share_cpu(self, seconds: float) -> dict[str, float]:
+        """Throttle the trees that exceeded their slots in the last `seconds`. Return the cores that each user used."""
+        previous, self._cpu_times = self._cpu_times, {}
+        cpu = self.capacity.cpu
+        cores_by_user: dict[str, float] = {}
+        for tree in self._trees:
+            times = {root: self.accounting.get_cpu_time(root) for root in tree.get_roots()}
+            self._cpu_times |= times
+            if not times or seconds <= 0:
+                continue
+            used = sum(max(0.0, total - previous.get(root, 0.0)) for root, total in times.items()) / seconds
+            cores_by_user[tree.user] = cores_by_user.get(tree.user, 0.0) + used
+            if tree.slots >= cpu.threads:
+                tree.set_budget(CpuBudget())
+            elif not tree.suspended:
+                # A task may always use one core, even if the owner has configured more threads than cores.
+                allowed = tree.slots * max(1.0, cpu.quota / cpu.threads)
+                tree.set_budget(update_budget(tree.budget, used, allowed, seconds))
+        return cores_by_user
 
     def enforce(self, members: list[TrackedProcess], owner_present: bool) -> None:
         """Enforce the memory limit on the processes `members`, and keep one core free while the owner is present."""
-        if (root := self.pid) is None:
-            return
-        self._suspend_remaining()  # a fork that was in progress escapes the first SIGSTOP
-        if excess := select_oom_victim(members, self.allocation.memory):
-            largest, used = excess
-            is_task = largest.pid == largest.usage.group and largest.pid != root  # each task leads a process group
-            self._kill_consumer("memory", used, self.allocation.memory, largest.pid if is_task else root)
+        for tree in self._trees:
+            tree.suspend_remaining()
+        # RSS is already known and is an upper bound of PSS.
+        if sum(member.usage.memory for member in members) > self.capacity.memory:
+            self._enforce_memory_limit(members)
         if owner_present != self._owner_present:
             self._owner_present, self._affinity_passes = owner_present, AFFINITY_PASSES
         if self._affinity_passes:
             self._affinity_passes -= 1
-            for pid in (root, *self.external.get_roots().values()):
-                self._set_affinity(pid)
+            for tree in self._trees:
+                for pid in tree.get_roots():
+                    self._set_affinity(pid)
+
+    def _enforce_memory_limit(self, members: list[TrackedProcess]) -> None:
+        trees = {root: tree for tree in self._trees for root in tree.get_roots()}
+        members = [member for member in members if member.root in trees]
+        sizes = {member.pid: read_pss(member.pid) or member.usage.memory for member in members}
+        used: Counter[ProcessTree] = Counter()
+        for member in members:
+            used[trees[member.root]] += sizes[member.pid]
+        if (tree := self._select_victim(used, self.capacity.memory)) is not None:
+            largest = max((member for member in members if trees[member.root] is tree), key=lambda m: sizes[m.pid])
+            is_task = largest.pid == largest.usage.group and largest.pid != tree.pid  # a task leads a process group
+            self._kill_consumer("memory", used.total(), self.capacity.memory, tree, largest.pid if is_task else None)
+
+    def _select_victim(self, used: Counter[ProcessTree], limit: int) -> ProcessTree | None:
+        consumers = [Consumer(size, tree.slots, tree.idle) for tree, size in used.items()]
+        index = select_victim(consumers, limit, self.capacity.cpu.threads)
+        return None if index is None else list(used)[index]
 
     def _set_affinity(self, root: int) -> None:
         if self._cores:
             processes.set_tree_affinity(processes.select_task_cores(self._cores, self._owner_present), root)
 
     async def enforce_disk_limit(self) -> None:
-        """Kill the largest consumer whenever the disk limit is exceeded. There is no limit without a sandbox."""
+        """Kill a consumer whenever the disk limit is exceeded. There is no limit without a sandbox."""
         limit = self.sandbox.limits.disk
-        while self.sandbox.layer is not Layer.OFF:
+        while True:
             start = time.monotonic()
-            usage = await asyncio.to_thread(scratch.usage, self.sandbox.work)
-            largest = scratch.largest_over_limit(usage, limit)
-            if largest is not None and (root := self.pid) is not None:
-                self._kill_consumer("disk", sum(usage.values()), limit, self._find_task(largest, root) or root)
+            trees = [tree for tree in self._trees if tree.running and tree.sandbox.layer is not Layer.OFF]
+            usage = {tree: await asyncio.to_thread(scratch.usage, tree.sandbox.work) for tree in trees}
+            used = Counter({tree: sum(sizes.values()) for tree, sizes in usage.items()})
+            if (tree := self._select_victim(used, limit)) is not None:
+                largest = max(usage[tree], key=usage[tree].__getitem__)
+                self._kill_consumer("disk", used.total(), limit, tree, tree.find_task(largest))
             # Scanning many files must not take more than 5% of a core.
             await asyncio.sleep(max(1.0, 20 * (time.monotonic() - start)))
 
-    def _find_task(self, directory: str, root: int) -> int | None:
-        """Return the host PID of the task that owns ``tasks/SANDBOX_PID`` or, if migratable, ``tasks/NAME``."""
-        parent, _, name = directory.partition("/")
-        if parent != "tasks":
-            return None
-        if name.isdigit():
-            return scratch.find_host_pid(int(name), processes.walk_tree(root))
-        return self.external.get_roots().get(name)
-
-    def _kill_consumer(self, resource: str, used: int, limit: int, pid: int) -> None:
-        target = "all tasks" if pid == self.pid else "the largest task"
-        text = f"Tasks exceeded the {resource} limit ({used / 1e9:.2f} of {limit / 1e9:.2f} GB). Killed {target}."
+    def _kill_consumer(self, resource: str, used: int, limit: int, tree: ProcessTree, task: int | None) -> None:
+        if tree.pid is None:
+            return
+        tree.reclaimed = tree.idle
+        target = "the idle worker" if tree.idle else "all tasks" if task is None else "the largest task"
+        amounts = f"{used / 1e9:.2f} of {limit / 1e9:.2f} GB"
+        text = f"Tasks exceeded the {resource} limit ({amounts}). Killed {target} of {tree.user}."
         logger.warning("%s", text)
         kind = "memory-exceeded" if resource == "memory" else "disk-exceeded"
-        self._report(NodeEvent(kind=kind, text=text, data={"bytes": used}))
-        self.external.kill(pid)
+        self._report(NodeEvent(kind=kind, text=text, data={"bytes": used, "user": tree.user}))
+        tree.external.kill(tree.pid if task is None or tree.idle else task)

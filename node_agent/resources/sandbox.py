@@ -25,6 +25,7 @@ from computemesh.sandbox import selection
 from computemesh.sandbox.confinement import Confinement, confine
 from computemesh.sandbox.landlock import SOCKET_FILES_SINCE
 from computemesh.sandbox.layers import (
+    PROXY_VARIABLES,
     SYSTEM,
     Layer,
     Sandbox,
@@ -48,7 +49,6 @@ def select_sandbox(
     memory: int,
     probe: Callable[[Sandbox], str] | None = None,
     support: SandboxSupport | None = None,
-    migratable_tasks: str = "",
 ) -> Sandbox:
     """Return the sandbox for tasks, according to ``computemesh.agent.sandbox``.
 
@@ -60,8 +60,6 @@ def select_sandbox(
         Memory limit in bytes.
     probe, support
         Replace the probe and the feature detection. A probe returns an error message, or ``""`` on success.
-    migratable_tasks
-        The migration service's directory for this user, if it has one.
 
     Raises
     ------
@@ -82,7 +80,7 @@ def select_sandbox(
         logger.warning("computemesh.agent.sandbox is off. Tasks can read and write all of this user's files.")
         return disabled
     layers, reasons = selection.candidates(setting, support)
-    base = replace(_expose_paths(disabled, home, support), migratable_tasks=migratable_tasks) if layers else disabled
+    base = _expose_paths(disabled, home, support) if layers else disabled
     for layer, switch_user in layers:
         user = sandbox_uid(home) if switch_user else None
         sandbox = replace(base, layer=layer, work=work_directory(home, user, layer), user=user)
@@ -98,6 +96,12 @@ def select_sandbox(
         )
     logger.warning("No sandbox is available: %s. Tasks can read and write all of this user's files.", reason)
     return replace(disabled, reason=reason)
+
+
+def is_sandbox_acceptable(sandbox: Sandbox, allow_unsandboxed: bool = False) -> bool:
+    """Return whether `sandbox` hides the owner's files, or the owner has chosen to share the machine without that."""
+    chosen = selection.configured_layer("agent.sandbox") != selection.AUTO
+    return sandbox.layer.hides_files or chosen or allow_unsandboxed or bool(config.get("agent.allow-unsandboxed"))
 
 
 def _expose_paths(sandbox: Sandbox, home: Path, support: SandboxSupport) -> Sandbox:
@@ -121,13 +125,14 @@ def _expose_paths(sandbox: Sandbox, home: Path, support: SandboxSupport) -> Sand
         readable=tuple(map(str, readable)),
         listable=tuple(map(str, split_system + split)),
         writable=configured_directories("write"),
+        variables=(*PROXY_VARIABLES, *config.get_list("agent.task-variables")),
     )
 
 
 def _log_selection(sandbox: Sandbox, support: SandboxSupport) -> None:
     logger.info("Sandboxing tasks with %s", sandbox)
     if sandbox.layer is Layer.SECCOMP:
-        logger.warning("Tasks can read all of this user's files. Install bubblewrap.")
+        logger.warning("Tasks can read all of this user's files: %s.", sandbox.reason or "the sandbox is seccomp")
     if sandbox.layer is Layer.LANDLOCK and sandbox.user is None and support.landlock < SOCKET_FILES_SINCE:
         logger.warning("Tasks can escape the sandbox through this user's Unix sockets. Install bubblewrap.")
     if support.root and sandbox.user is None:

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from enum import IntEnum
 
-from computemesh.node_agent.worker.credentials import Credentials
+from computemesh.models.clusters import ClusterCredentials
 from computemesh.protocol.base import Message
 from computemesh.sandbox.confinement import Confinement
 
 RETIRE_TIMEOUT = 5.0
 """Seconds that a retiring worker waits for its running tasks, and then again for Dask to close."""
+COPY_TIMEOUT = 20.0
+"""Seconds that a retiring worker may take to copy its results to other workers."""
 
 
 class WorkerExit(IntEnum):
@@ -19,22 +21,22 @@ class WorkerExit(IntEnum):
     START_FAILED = 3
     SCHEDULER_LOST = 4
     DISK_FULL = 5
+    CLOSED = 6  # The scheduler closed the worker, for example in `Client.restart`.
 
 
 class WorkerConfig(Message, frozen=True, tag="worker-config"):
     """The agent's first message to the worker process. Sizes are in bytes."""
 
     name: str
-    scheduler: str
+    credentials: ClusterCredentials
+    revoked_nodes: dict[str, float]
     host: str  # The IP address to listen on.
-    nthreads: int
+    nthreads: int  # The node's slots.
+    slots: int  # The initial limit on running tasks.
     memory_limit: int
     max_spill: int
     """Limit for results that Dask spills to disk. 0 means unlimited."""
     local_directory: str
-    identity_directory: str
-    credentials: Credentials | None
-    """Replaces `identity_directory` in a sandbox."""
     confinement: Confinement | None
     """The worker's own restrictions, which each task process tightens further."""
     migration_directory: str

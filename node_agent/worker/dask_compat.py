@@ -6,7 +6,9 @@ import asyncio
 import errno
 import socket
 import sys
-from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
+import time
+from collections.abc import Callable, Collection, Coroutine, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, NoReturn, Protocol
@@ -18,9 +20,9 @@ from distributed import Worker
 from distributed.comm import Comm
 from distributed.shuffle._disk import DiskShardsBuffer
 from distributed.shuffle._exceptions import ShuffleClosedError
-from distributed.worker_state_machine import StateMachineEvent
+from distributed.worker_state_machine import StateMachineEvent, UnpauseEvent
 
-from computemesh.security.unpickling import unpickle_error_handler
+from computemesh.security.unpickling import install_unpickler, unpickle_error_handler
 
 CONNECTION_LOST_REASONS = frozenset({"worker-handle-scheduler-connection-broken", "worker-heartbeat-missing"})
 """The reasons that Dask passes to ``Worker.close`` when a worker loses its scheduler."""
@@ -62,16 +64,37 @@ def disable_http_server(worker: Worker) -> None:
     worker.start_http_server = lambda *_, **__: None  # type: ignore[method-assign]
 
 
-def intercept_close(worker: Worker) -> asyncio.Event:
-    """Return an event that is set when Dask tries to close the worker.
+def limit_running_tasks(worker: Worker, slots: int) -> None:
+    """Let a registered worker start a task only while fewer than `slots` are running. Its thread pool is unchanged."""
+    worker.state.nthreads = slots
+    if worker.state.running:
+        # This event makes the state machine start the ready tasks.
+        worker.handle_stimulus(UnpauseEvent(stimulus_id=f"mesh-slots-{time.time()}"))
+
+
+def on_registered(worker: Worker, callback: Callable[[], None]) -> None:
+    """Call `callback` when the worker has registered, before it receives any task."""
+    original = worker.handle_scheduler
+
+    async def handle_scheduler(comm: Comm) -> None:
+        callback()
+        await original(comm)
+
+    worker.handle_scheduler = handle_scheduler  # type: ignore[method-assign]
+
+
+def intercept_close(worker: Worker) -> asyncio.Future[str]:
+    """Return a future that receives the reason when Dask first tries to close the worker.
 
     After a lost connection the worker stays open. Dask would cancel its tasks and wait up to 30 s for their threads.
     """
     original: Callable[..., Coroutine[Any, Any, object]] = worker.close
-    closing = asyncio.Event()
+    closing: asyncio.Future[str] = asyncio.get_running_loop().create_future()
 
     async def close(*args: Any, reason: str = "", **kwargs: Any) -> object:
-        closing.set()
+        if not closing.done():
+            closing.set_result(reason)
+        kwargs["executor_wait"] = False  # The process exits afterward, which ends the threads.
         return None if reason in CONNECTION_LOST_REASONS else await original(*args, reason=reason, **kwargs)
 
     worker.close = close  # type: ignore[assignment, method-assign]
@@ -127,10 +150,11 @@ def _defer_error(error: Exception, node: str) -> _FailingCall:
 
 
 def isolate_deserialization_errors(worker: Worker) -> None:
-    """Fail only the affected task if it cannot be deserialized. The worker must use `MeshSecurity`.
+    """Fail only the affected task if it cannot be deserialized.
 
     Dask would close the scheduler connection and lose all running tasks, and then do the same on the next worker.
     """
+    install_unpickler()
     original_handle, original_compute = worker.handle_scheduler, worker.stream_handlers["compute-task"]
 
     async def handle_scheduler(comm: Comm) -> None:
@@ -186,10 +210,28 @@ class _NoWorker:
         )
 
 
-def patch_task_process(get_client: Callable[..., object], worker_client: Callable[..., object]) -> None:
-    """Replace Dask's `get_client` and `worker_client`, and make `get_worker` explain why there is no worker."""
+def patch_task_process(connect: Callable[[], object], secede: Callable[[], None]) -> None:
+    """Make Dask's functions for tasks work without a worker, and make `get_worker` explain why there is none.
+
+    `connect` returns the process's client. `secede` frees the task's slot.
+    """
+
+    def get_client(*_: object, **__: object) -> object:
+        client = connect()
+        secede()
+        return client
+
+    @contextmanager
+    def worker_client(*_: object, **__: object) -> Iterator[object]:
+        yield get_client()
+
     distributed.worker._worker_cvar = _NoWorker()  # type: ignore[assignment]
+    replacements = {"get_client": get_client, "worker_client": worker_client, "secede": secede}
     for module in (distributed, distributed.worker, sys.modules["distributed.worker_client"]):
-        for name, function in (("get_client", get_client), ("worker_client", worker_client)):
-            if hasattr(module, name):
-                setattr(module, name, function)
+        for name in replacements.keys() & vars(module).keys():
+            setattr(module, name, replacements[name])
+    for module in (distributed, sys.modules["distributed.threadpoolexecutor"]):
+        setattr(module, "rejoin", lambda: None)  # noqa: B010 - a seceded task never gets its slot back
+    # As in a worker's thread, waiting for a lock or a queue keeps the slot.
+    for name in ("actor", "event", "queues", "semaphore", "variable"):
+        setattr(sys.modules[f"distributed.{name}"], "get_client", lambda *_, **__: connect())  # noqa: B010

@@ -10,8 +10,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import importlib
 import logging
 import os
+import sys
+import sysconfig
 import threading
 from pathlib import Path
 from typing import NoReturn
@@ -24,8 +27,7 @@ from computemesh.node_agent.executors.process.migratable import MigratableProces
 from computemesh.node_agent.executors.process.plugin import ProcessExecutorPlugin
 from computemesh.node_agent.platforms.descriptors import close_network_on_fork
 from computemesh.node_agent.worker import dask_compat
-from computemesh.node_agent.worker.config import RETIRE_TIMEOUT, WorkerConfig, WorkerExit
-from computemesh.node_agent.worker.credentials import InMemoryIdentity
+from computemesh.node_agent.worker.config import COPY_TIMEOUT, RETIRE_TIMEOUT, WorkerConfig, WorkerExit
 from computemesh.node_agent.worker.preemption import flush_messages, pause_and_requeue, resume_worker
 from computemesh.node_agent.worker.quorum import ComparisonPlugin, DigestPlugin
 from computemesh.node_agent.worker.reconnect import DetachedTasks, has_scheduler_exited
@@ -34,11 +36,9 @@ from computemesh.protocol import worker as messages
 from computemesh.protocol.base import Message, NodeEvent
 from computemesh.protocol.channel import Channel
 from computemesh.runtime import multiprocessing_pickle
-from computemesh.security.allowlist import Allowlist, AllowlistUpdate
-from computemesh.security.credentials import HOME_VARIABLE, load_identity
-from computemesh.security.dask_authorization import RpcAuthorizer
-from computemesh.security.dask_tls import MeshSecurity
-from computemesh.security.peer_verification import PeerVerifier
+from computemesh.runtime.cluster import CREDENTIALS_VARIABLE
+from computemesh.security.credentials import HOME_VARIABLE
+from computemesh.security.dask_tls import ClusterSecurity, save_cluster_credentials
 from computemesh.utils.time import install_steady_clock
 
 logger = logging.getLogger(__name__)
@@ -46,6 +46,9 @@ logger = logging.getLogger(__name__)
 CONNECT_TIMEOUT = 60.0
 RECONNECT_TIMEOUT = 600.0
 """Seconds to reach the scheduler while there are tasks to reattach."""
+LOAD_REPORT_INTERVAL = 1.0
+HANDOVER_POLL_INTERVAL = 0.01
+"""Seconds between checks of the load while another cluster may be waiting for a slot."""
 
 
 async def run_worker(config: WorkerConfig, channel: Channel) -> NoReturn:
@@ -55,6 +58,8 @@ async def run_worker(config: WorkerConfig, channel: Channel) -> NoReturn:
     multiprocessing_pickle.install()
     # Tasks must not pick up the credentials of the machine's owner.
     os.environ[HOME_VARIABLE] = str(Path(config.local_directory, "empty-home"))
+    if config.confinement is not None:
+        _add_package_directory(Path.home() / ".local")
     # The memory monitor would otherwise undo a pause that the agent or the scheduler requested.
     dask.config.set({"distributed.worker.memory.pause": False})
     if config.max_spill:
@@ -62,6 +67,14 @@ async def run_worker(config: WorkerConfig, channel: Channel) -> NoReturn:
     code = await _WorkerProcess(config, channel).run()
     logging.shutdown()
     os._exit(code)  # closing the event loop would wait for threads that are still in a task
+
+
+def _add_package_directory(prefix: Path) -> None:
+    """Let pip, and thus Dask's `PipInstall`, install into `prefix`, because the environment is read-only."""
+    directory = sysconfig.get_path("purelib", vars={"base": str(prefix)})
+    Path(directory).mkdir(parents=True, exist_ok=True)
+    os.environ["PIP_PREFIX"] = str(prefix)
+    sys.path.append(directory)
 
 
 class _WorkerProcess:
@@ -73,13 +86,15 @@ class _WorkerProcess:
         self._config, self._channel = config, channel
         self._retiring = asyncio.Event()
         self._exit_code = WorkerExit.RETIRED
-        self._credentials: InMemoryIdentity | None = None
-        if config.credentials is not None:
-            self._credentials = InMemoryIdentity(Path(config.local_directory, "identity"), config.credentials)
-        identity = self._credentials.identity if self._credentials else load_identity(Path(config.identity_directory))
-        self._verifier = PeerVerifier(Allowlist(), self._report_rejection)
-        self._security = MeshSecurity(identity, self._verifier)
-        self._authorizer = RpcAuthorizer("worker", self._report_rejection)
+        self._copy_results = False
+        self._slots = config.slots
+        self._slots_changed = asyncio.Event()
+        self._registered = False
+        self._credentials_directory = Path(config.local_directory, "cluster")
+        save_cluster_credentials(self._credentials_directory, config.credentials)
+        os.environ[CREDENTIALS_VARIABLE] = str(self._credentials_directory)
+        self._security = ClusterSecurity(self._credentials_directory, self._report_rejection)
+        self._security.verifier.revoke(config.revoked_nodes)
         directory = config.migration_directory
         self._migratable = MigratableProcessClient(Path(directory), channel.notify) if directory else None
         self._executor = ProcessExecutorPlugin(confinement=config.confinement, migratable=self._migratable)
@@ -94,32 +109,40 @@ class _WorkerProcess:
         while True:
             try:
                 worker = self._worker = self._create_worker(RECONNECT_TIMEOUT if detached.pending else CONNECT_TIMEOUT)
-                disconnected = dask_compat.intercept_close(worker)
+                closing = dask_compat.intercept_close(worker)
                 detached.attach(worker)
                 await worker
             except Exception as error:
                 if detached.pending:
                     logger.info("Cannot reattach the running tasks: %s", error)
                     return WorkerExit.SCHEDULER_LOST
+                if _is_connection_error(error):
+                    logger.warning("Cannot register with the scheduler: %s", error.__cause__ or error)
+                    return WorkerExit.SCHEDULER_LOST
                 logger.exception("The worker failed to start")
                 self._channel.notify(messages.WorkerFailed(text=f"{type(error).__name__}: {error}"))
                 return WorkerExit.START_FAILED
             detached.start_timeout(worker)
             self._channel.notify(messages.WorkerReady(address=worker.address))
-            await self._serve(disconnected)
-            if not disconnected.is_set():
+            await self._serve(closing)
+            if not closing.done():
                 await self._retire()
                 return self._exit_code
-            logger.warning("Lost the connection to the scheduler at %s", self._config.scheduler)
-            if await has_scheduler_exited(self._config.scheduler) or not await detached.detach(worker):
+            if closing.result() not in dask_compat.CONNECTION_LOST_REASONS:
+                with contextlib.suppress(TimeoutError):
+                    await asyncio.wait_for(worker.finished(), RETIRE_TIMEOUT)
+                await asyncio.to_thread(self._executor.close)
+                return WorkerExit.CLOSED
+            logger.warning("Lost the connection to the scheduler at %s", self._security.scheduler_address)
+            if await has_scheduler_exited(self._security) or not await detached.detach(worker):
                 await asyncio.to_thread(self._executor.close)
                 return WorkerExit.SCHEDULER_LOST
             logger.info("Reconnecting to reattach the running tasks")
 
     def _create_worker(self, connect_timeout: float) -> Worker:
-        config = self._config
+        config, self._registered = self._config, False
         worker = Worker(
-            config.scheduler,
+            self._security.scheduler_address,
             name=config.name,
             nthreads=config.nthreads,
             memory_limit=config.memory_limit,
@@ -132,25 +155,43 @@ class _WorkerProcess:
             plugins=(self._executor, self._task_logs, DigestPlugin(), ComparisonPlugin()),
         )
         dask_compat.disable_http_server(worker)
-        self._authorizer.install(worker)
+        # The scheduler must see all of the node's slots as threads, so the limit applies only after registering.
+        dask_compat.on_registered(worker, self._handle_registration)
         dask_compat.isolate_deserialization_errors(worker)
         return worker
 
-    async def _serve(self, disconnected: asyncio.Event) -> None:
+    def _handle_registration(self) -> None:
+        self._registered = True
+        self._set_slots(self._slots)
+
+    def _set_slots(self, slots: int) -> None:
+        self._slots = slots
+        if self._registered:
+            dask_compat.limit_running_tasks(self._worker, slots)
+            self._slots_changed.set()
+
+    async def _serve(self, closing: asyncio.Future[str]) -> None:
         """Report the task count until the worker disconnects or is asked to retire."""
-        reporter = asyncio.create_task(self._report_task_count())
-        waiters = [asyncio.create_task(event.wait()) for event in (disconnected, self._retiring)]
-        await asyncio.wait(waiters, return_when=asyncio.FIRST_COMPLETED)
-        for task in (reporter, *waiters):
-            task.cancel()
+        reporter, retiring = asyncio.create_task(self._report_load()), asyncio.create_task(self._retiring.wait())
+        await asyncio.wait([closing, retiring], return_when=asyncio.FIRST_COMPLETED)
+        reporter.cancel()
+        retiring.cancel()
 
     async def _retire(self) -> None:
-        # The scheduler then sends no more tasks and lets other workers steal the queued ones.
-        self._worker.status = Status.closing_gracefully
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(RETIRE_TIMEOUT):
-                while self._worker.state.all_running_tasks:  # noqa: ASYNC110 - Dask has no event for this
-                    await asyncio.sleep(0.05)
+        if self._copy_results:
+            self._set_slots(0)
+            try:
+                async with asyncio.timeout(COPY_TIMEOUT):
+                    await self._worker.scheduler.retire_workers(workers=[self._worker.address], close_workers=False)
+            except Exception as error:  # The scheduler recomputes the results.
+                logger.warning("Cannot copy the results to other workers: %r", error)
+        else:
+            # The scheduler then sends no more tasks and lets other workers steal the queued ones.
+            self._worker.status = Status.closing_gracefully
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(RETIRE_TIMEOUT):
+                    while self._worker.state.all_running_tasks:  # noqa: ASYNC110 - Dask has no event for this
+                        await asyncio.sleep(0.05)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(RETIRE_TIMEOUT):  # a failed shuffle can block closing forever
                 await self._worker.close(reason="retired by its agent", executor_wait=False)
@@ -166,16 +207,19 @@ class _WorkerProcess:
 
     def _handle_message(self, message: Message) -> None:
         match message:
-            case AllowlistUpdate():
-                self._verifier.update(message)
+            case messages.SetSlots():
+                self._set_slots(message.slots)
             case messages.Pause():
                 # Pause synchronously: if this process was suspended first, `Resume` is already the next message.
                 pause_and_requeue(self._worker)
                 self._confirmation = asyncio.create_task(self._confirm_pause())
             case messages.Resume():
                 resume_worker(self._worker)
-            case messages.CertificateRenewed() if self._credentials is not None:
-                self._credentials.renew(message.certificate, message.key)
+            case messages.UpdateCredentials():
+                self._security.verifier.revoke(message.revoked_nodes)
+                save_cluster_credentials(self._credentials_directory, message.credentials)
+            case messages.PackagesAdded():
+                importlib.invalidate_caches()
             case messages.ProcessStarted() | messages.ProcessExited() if self._migratable is not None:
                 self._migratable.handle_message(message)
             case messages.ListTaskProcesses():
@@ -183,20 +227,32 @@ class _WorkerProcess:
             case messages.SetMigratableDefault():
                 self._executor.migration_defaults.enabled = message.enabled
             case messages.Retire():
+                self._copy_results = message.copy_results
                 self._retiring.set()
 
     async def _confirm_pause(self) -> None:
         await flush_messages(self._worker)
         self._channel.notify(messages.Paused())
 
-    async def _report_task_count(self) -> None:
-        reported = None
+    async def _report_load(self) -> None:
+        state, reported = self._worker.state, None
         while True:
-            if (count := len(self._worker.state.all_running_tasks)) != reported:
-                reported = count
-                self._channel.notify(messages.WorkerBusy(tasks=count))
-            await asyncio.sleep(1)
+            occupied = max(self._slots, state.executing_count)
+            load = messages.WorkerBusy(tasks=len(state.all_running_tasks), occupied_slots=occupied)
+            if load != reported or self._slots_changed.is_set():
+                self._channel.notify(reported := load)
+            self._slots_changed.clear()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(HANDOVER_POLL_INTERVAL if occupied > self._slots else LOAD_REPORT_INTERVAL):
+                    await self._slots_changed.wait()
 
     def _report_rejection(self, kind: str, peer: str, text: str) -> None:
         logger.warning("%s: %s: %s", kind, peer, text)
         self._channel.notify(NodeEvent(kind=kind, text=f"{peer}: {text}", data={"peer": peer}))
+
+
+def _is_connection_error(error: BaseException) -> bool:
+    """Return whether a failed start is due to the scheduler or the network, and not to the environment."""
+    cause = error.__cause__ or error
+    # The scheduler may not have noticed yet that the previous worker exited.
+    return isinstance(error, OSError) or isinstance(cause, OSError) or "name taken" in str(cause)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import ssl
 import time
 from collections.abc import Callable, Iterable
 from copy import copy
@@ -26,6 +27,7 @@ from computemesh.node_agent.executors.process.executor import EXECUTOR_NAME, Pro
 from computemesh.node_agent.worker import dask_compat
 from computemesh.node_agent.worker.task_logs import TaskLogPlugin
 from computemesh.protocol.dask_extensions import DUPLICATE_ANNOTATION, RUNNING_TASKS_KEY
+from computemesh.security.dask_tls import ClusterSecurity
 from computemesh.utils.errors import log_and_suppress
 
 logger = logging.getLogger(__name__)
@@ -121,14 +123,18 @@ class DetachedTasks:
                 self._kill(key)
 
 
-async def has_scheduler_exited(address: str) -> bool:
-    """Return whether the scheduler's port refuses connections. A timeout may only mean that the network is down."""
-    host, port = parse_address(address.removeprefix("tls://"))
+async def has_scheduler_exited(security: ClusterSecurity) -> bool:
+    """Return whether the driver refuses or closes a connection to the cluster's scheduler.
+
+    A timeout may only mean that the network is down.
+    """
+    host, port = parse_address(security.scheduler_address.removeprefix("tls://"))
+    context = security.get_connection_args("worker")["ssl_context"]
     try:
         async with asyncio.timeout(CONNECT_TIMEOUT):
-            _, writer = await asyncio.open_connection(host, port)
+            _, writer = await asyncio.open_connection(host, port, ssl=context, server_hostname=security.cluster)
     except OSError as error:
-        return isinstance(error, ConnectionRefusedError)
+        return isinstance(error, ConnectionError | ssl.SSLEOFError)
     writer.close()
     return False
 

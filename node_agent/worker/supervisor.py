@@ -1,44 +1,54 @@
-"""Starts the worker process, exchanges messages with it, and restarts it when it exits."""
+"""Starts an allocation's worker process, exchanges messages with it, and restarts it when it exits."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import logging
+import os
 import signal
 import socket
 from asyncio.subprocess import Process
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass
 from functools import partial
 from random import Random
 from types import UnionType
 from typing import Any, cast
 
+from computemesh.environments.builder import PreparedEnvironment
+from computemesh.models.clusters import ClusterCredentials
 from computemesh.net.address import parse_address
 from computemesh.node_agent.connection.backoff import ExponentialBackoff
 from computemesh.node_agent.connection.reconnect import get_routable_addresses
 from computemesh.node_agent.logs import OutputLog
-from computemesh.node_agent.resources.manager import ResourceManager, is_disk_full
-from computemesh.node_agent.worker.config import RETIRE_TIMEOUT, WorkerConfig, WorkerExit
-from computemesh.node_agent.worker.credentials import Credentials, read_credentials
+from computemesh.node_agent.resources.manager import is_disk_full
+from computemesh.node_agent.resources.tree import ProcessTree
+from computemesh.node_agent.worker.config import COPY_TIMEOUT, RETIRE_TIMEOUT, WorkerConfig, WorkerExit
 from computemesh.protocol import worker as messages
 from computemesh.protocol.agent import WORKER_DIED
 from computemesh.protocol.base import Message, NodeEvent
 from computemesh.protocol.channel import AsyncChannel
 from computemesh.sandbox.layers import Layer
-from computemesh.security.allowlist import Allowlist, AllowlistUpdate
-from computemesh.security.credentials import Identity, load_identity
 
 logger = logging.getLogger(__name__)
 
 MAX_MESSAGE_SIZE = 2**20
 """Limit in bytes for a message from the worker, which runs user code."""
+MAX_TEXT_LENGTH = 500
+MAX_TASK_COUNT = 100_000
+WORKER_EVENT_KINDS = frozenset({"certificate-rejected", "connection-rejected"})
+"""The events that a worker may report. The driver acts on some other kinds."""
+MAX_WORKER_EVENTS = 20
+"""Limit per worker process, so that one worker cannot displace the node's other events."""
 REQUEUE_TIMEOUT = 0.1
 """Seconds for the worker to requeue its pending tasks before it is suspended."""
 MIN_RESTART_DELAY = 0.5
 MAX_RESTART_DELAY = 20.0
 STABLE_UPTIME = 30.0
 """Seconds of uptime after which the restart delay is reset."""
+MAX_START_FAILURES = 3
+"""Consecutive failures after which the environment counts as unusable."""
 _EXIT_REASONS: dict[int, str] = {
     WorkerExit.RETIRED: "retired",
     WorkerExit.START_FAILED: "failed to start",
@@ -47,35 +57,59 @@ _EXIT_REASONS: dict[int, str] = {
 }
 
 
-class WorkerSupervisor:
-    """Keeps one worker running under `resources` while it is enabled and the scheduler's address is known."""
+@dataclass(frozen=True, slots=True)
+class WorkerHooks:
+    """The other parts of the agent that a supervisor uses."""
 
-    def __init__(
-        self,
-        identity: Identity,
-        resources: ResourceManager,
-        output: OutputLog,
-        report: Callable[[NodeEvent], None],  # Sends an event to the driver.
-        random: Random,
-    ) -> None:
-        self._identity, self._resources, self._output, self._report = identity, resources, output, report
+    report: Callable[[NodeEvent], None]  # Sends an event to the driver.
+    on_change: Callable[[], None]  # Called when the worker's address or its occupied slots may have changed.
+    prepare: Callable[[], None]  # Creates the parent of the work directory, or raises OSError.
+    output: OutputLog
+
+
+class WorkerSupervisor:
+    """Keeps one worker running in `tree` while the node is available and `environment` is set.
+
+    The worker runs the user's code, so its messages are untrusted.
+    """
+
+    def __init__(self, credentials: ClusterCredentials, tree: ProcessTree, hooks: WorkerHooks, random: Random) -> None:
+        self.tree, self._credentials, self._hooks = tree, credentials, hooks
         self.host = ""
         """The IP address that the worker listens on."""
         self.address = ""
         """The worker's Dask address, or empty if it is not registered."""
+        self.slots = 0
+        """The number of tasks that the worker may run at once."""
+        self.occupied_slots = 0
+        """`slots`, or more while tasks that started under a higher limit are running."""
         self.running_tasks = 0
+        """Includes seceded tasks, which occupy no slot."""
+        self.start_error = ""
+        """Why the worker has repeatedly failed to start. Empty if it has not."""
         self.main_pids: frozenset[int] = frozenset()
         """The registered worker's process and the sandbox processes above it."""
+        self._environment: PreparedEnvironment | None = None
         self._backoff = ExponentialBackoff(MIN_RESTART_DELAY, MAX_RESTART_DELAY, random)
         self._channel: AsyncChannel | None = None
-        self._subscribers: list[tuple[type[Message] | UnionType, Callable[[Any], None]]] = [(NodeEvent, report)]
-        self._scheduler = ""
-        self._scheduler_known = asyncio.Event()
-        self._enabled = asyncio.Event()
+        self._subscribers: list[tuple[type[Message] | UnionType, Callable[[Any], None]]] = []
+        self._revoked_nodes: dict[str, float] = {}
+        self._changed = asyncio.Event()
+        self._stopping = asyncio.Event()
         self._requeued = asyncio.Event()
-        self._stopping = False
-        self._allowlist = Allowlist()
-        self._migratable_default = False
+        self._exit_requested = self._migratable_default = False
+        self._start_failures = self._events = 0
+        self._last_output = b""
+
+    @property
+    def environment(self) -> PreparedEnvironment | None:
+        """The environment of the next worker, or None until it is built."""
+        return self._environment
+
+    @environment.setter
+    def environment(self, environment: PreparedEnvironment) -> None:
+        self._environment = environment
+        self._changed.set()
 
     def send(self, message: Message) -> None:
         """Send a message to the worker, if one is running."""
@@ -86,18 +120,27 @@ class WorkerSupervisor:
         """Pass the worker's messages of this type to `handler`."""
         self._subscribers.append((message_type, handler))
 
-    def set_scheduler(self, address: str) -> None:
-        """Set the scheduler's address, and restart the worker if it changed. Empty means temporarily unknown."""
-        if not address:
-            # The worker continues, because a restarted driver may reconnect to the same scheduler.
-            self._scheduler_known.clear()
-            return
-        changed, self._scheduler = address != self._scheduler, address
-        self._scheduler_known.set()
+    def set_credentials(self, credentials: ClusterCredentials, revoked_nodes: Mapping[str, float]) -> None:
+        """Update the certificate and the revocations. Restart the worker if the scheduler's address changed."""
+        moved = credentials.scheduler != self._credentials.scheduler
+        self._credentials, self._revoked_nodes = credentials, dict(revoked_nodes)
+        self.send(messages.UpdateCredentials(credentials=credentials, revoked_nodes=self._revoked_nodes))
         self._backoff.reset()
-        if changed and self._resources.pid is not None:
-            logger.info("The scheduler moved to %s. Restarting the worker.", address)
-            self._resources.kill()
+        if moved and self.tree.running:
+            logger.info("The scheduler moved to %s. Restarting the worker.", credentials.scheduler)
+            self._kill_worker()
+
+    def set_slots(self, slots: int) -> None:
+        """Limit the number of tasks that run at once. Running tasks continue."""
+        if slots != self.slots:
+            self.slots = slots
+            self.send(messages.SetSlots(slots=slots))
+            self._changed.set()
+            self._set_occupied(self.occupied_slots if self.address else 0)
+
+    def _set_occupied(self, slots: int) -> None:
+        self.occupied_slots = self.tree.slots = max(slots, self.slots)
+        self.tree.idle = not self.occupied_slots and not self.running_tasks
 
     def set_migratable_default(self, enabled: bool) -> None:
         """Set whether new tasks are migratable without requesting it."""
@@ -105,44 +148,29 @@ class WorkerSupervisor:
             self._migratable_default = enabled
             self.send(messages.SetMigratableDefault(enabled=enabled))
 
-    def update_allowlist(self, update: AllowlistUpdate) -> None:
-        """Forward a change of the valid certificates to the current worker and to later ones."""
-        self._allowlist.apply(update)
-        self.send(update)
-
-    def update_certificate(self) -> None:
-        """Send the renewed certificate to a sandboxed worker."""
-        if credentials := self._read_credentials():
-            self.send(messages.CertificateRenewed(certificate=credentials.certificate, key=credentials.key))
-
     async def check_address(self) -> bool:
         """Restart the worker if the machine has lost its IP address. Return False if the check must be repeated."""
-        if self._resources.pid is None or not self._scheduler:
+        if not self.tree.running:
             return True
         try:
-            host = await asyncio.to_thread(_get_local_address, self._scheduler)
+            host = await asyncio.to_thread(_get_local_address, self._credentials.scheduler)
         except OSError as error:
             logger.info("No route to the scheduler yet: %s", error)
             return False
-        if self._resources.pid is None or host == self.host:
+        if self.tree.pid is None or host == self.host:
             return True
         if self.host in get_routable_addresses():  # for example, a docked laptop that is still on Wi-Fi
             logger.info("This machine has the additional address %s; the worker stays at %s", host, self.host)
         else:
             logger.info("This machine's address changed from %s to %s. Restarting the worker.", self.host, host)
-            self._resources.kill()
+            self.tree.kill()
         return True
-
-    def enable(self) -> None:
-        """Allow a worker to start."""
-        self._enabled.set()
 
     def suspend(self) -> None:
         """Suspend all task processes at once, and ask the worker to requeue its pending tasks."""
-        self._enabled.clear()
-        if (pid := self._resources.pid) is not None and not self._resources.suspended:
+        if self.tree.pid is not None and not self.tree.suspended:
             self._requeued.clear()
-            self._resources.suspend(exempt=self.main_pids or frozenset({pid}))
+            self.tree.suspend(exempt=self.main_pids)
             self.send(messages.Pause())
 
     async def finish_suspend(self) -> None:
@@ -151,129 +179,177 @@ class WorkerSupervisor:
             async with asyncio.timeout(REQUEUE_TIMEOUT):
                 await self._requeued.wait()
         self._requeued.set()
-        self._resources.finish_suspend()
+        self.tree.finish_suspend()
 
     def resume(self) -> None:
-        """Resume the worker and its tasks."""
-        self._enabled.set()
-        self._resources.resume()
+        """Let the worker accept tasks again, or start one. The caller has resumed the processes."""
         self.send(messages.Resume())
+        self._changed.set()
 
-    async def evict(self) -> None:
-        """Kill the worker and its tasks. No worker starts until `enable` is called."""
-        self._enabled.clear()
-        self.address = ""
-        self._resources.kill()
-        await self._resources.wait()
+    async def restart(self) -> None:
+        """Let the worker copy its results to other workers, and replace it. The scheduler reschedules its tasks."""
+        await self._retire(copy_results=True)
 
-    async def stop(self) -> None:
-        """Retire the worker and make `run` return. The worker is killed if it is suspended or takes too long."""
-        self._stopping = True
-        self._scheduler_known.set()
-        self._enabled.set()
-        if not self._resources.suspended:
-            self.send(messages.Retire())
+    async def stop(self, copy_results: bool) -> None:
+        """Retire the worker and make `run` return. See `computemesh.protocol.worker.Retire`."""
+        self._stopping.set()
+        self._changed.set()
+        await self._retire(copy_results)
+
+    def kill(self) -> None:
+        """Kill the worker and its tasks, and make `run` return."""
+        self._stopping.set()
+        self._changed.set()
+        self._kill_worker()
+
+    def _kill_worker(self) -> None:
+        self._exit_requested = True
+        self.tree.kill()
+
+    async def _retire(self, copy_results: bool) -> None:
+        self._exit_requested, pid = True, self.tree.pid
+        if self.address and not self.tree.suspended:
+            self.send(messages.Retire(copy_results=copy_results))
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(2 * RETIRE_TIMEOUT):
-                    await self._resources.wait()
-        self._resources.kill()
-        await self._resources.wait()
+                async with asyncio.timeout(RETIRE_TIMEOUT + (COPY_TIMEOUT if copy_results else RETIRE_TIMEOUT)):
+                    await self.tree.wait()
+        if self.tree.pid == pid:
+            self.tree.kill()
+            await self.tree.wait()
+            self._set_occupied(0)
 
-    async def run(self, prepare_migration: Callable[[], Awaitable[str]]) -> None:
-        """Supervise until `stop` is called. Cancellation kills the worker.
-
-        `prepare_migration` is called before each start and returns `WorkerConfig.migration_directory`.
-        """
+    async def run(self) -> None:
+        """Supervise until `stop` or `kill` is called. Cancellation kills the worker."""
         loop = asyncio.get_running_loop()
-        while not self._stopping:
-            await self._scheduler_known.wait()
-            await self._enabled.wait()
-            if self._stopping:
-                break
+        while (environment := await self._wait_until_needed()) is not None:
             start = loop.time()
-            code = await self._run_worker(self._scheduler, prepare_migration)
+            self._exit_requested, self._events, self._last_output = False, 0, b""
+            code = await self._run_worker(environment)
             address, self.address = self.address, ""
             self.running_tasks, self.main_pids, self._channel = 0, frozenset(), None
-            if self._stopping or not self._enabled.is_set():
+            self._set_occupied(0)
+            expected = self._exit_requested or self.tree.reclaimed or (code == WorkerExit.CLOSED and bool(address))
+            if expected or loop.time() - start > STABLE_UPTIME:
                 self._backoff.reset()
-                continue
-            if loop.time() - start > STABLE_UPTIME:
-                self._backoff.reset()
-            delay, reason = self._backoff.next(), _describe_exit(code)
-            logger.warning("The worker %s. Restarting it in %.1f s.", reason, delay)
-            if code not in (WorkerExit.SCHEDULER_LOST, WorkerExit.START_FAILED, WorkerExit.DISK_FULL):
-                data = {"worker": address, "reason": reason}
-                self._report(NodeEvent(kind=WORKER_DIED, text=f"the worker {reason}", data=data))
-            await asyncio.sleep(delay)
+            delay = 0.0 if expected else self._handle_failure(code, address)
+            self._hooks.on_change()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(delay):
+                    await self._stopping.wait()
 
-    async def _run_worker(self, scheduler: str, prepare_migration: Callable[[], Awaitable[str]]) -> int:
-        try:
-            self._resources.prepare()
-        except OSError as error:
-            logger.warning("Cannot create the worker's directories: %s", error)
-            return WorkerExit.START_FAILED
-        if is_disk_full(self._resources.sandbox.work):
-            return WorkerExit.DISK_FULL
+    async def _wait_until_needed(self) -> PreparedEnvironment | None:
+        """Wait until a worker should start, and return its environment. Return None when stopping."""
+        while not self._stopping.is_set():
+            # A worker that was stopped to free memory would only use that memory again.
+            needed = self.slots > 0 or not self.tree.reclaimed
+            if needed and self._environment is not None and self.tree.resources.enabled.is_set():
+                return self._environment
+            self._changed.clear()
+            await self._changed.wait()
+        return None
+
+    def _handle_failure(self, code: int, address: str) -> float:
+        """Report an unexpected exit, and return the seconds until the restart."""
+        delay, reason, cluster = self._backoff.next(), _describe_exit(code), self._credentials.cluster
+        logger.warning("The worker %s. Restarting it in %.1f s (cluster %s).", reason, delay, cluster)
+        if code not in (WorkerExit.SCHEDULER_LOST, WorkerExit.START_FAILED, WorkerExit.DISK_FULL):
+            data = {"cluster": cluster, "worker": address, "reason": reason}
+            self._hooks.report(NodeEvent(kind=WORKER_DIED, text=f"the worker {reason}", data=data))
+        if not address and code not in (WorkerExit.SCHEDULER_LOST, WorkerExit.DISK_FULL):
+            self._start_failures += 1
+            if self._start_failures >= MAX_START_FAILURES:
+                detail = self._last_output.decode(errors="replace").strip().rpartition("\n")[2]
+                self.start_error = f"The worker {reason}: {detail}" if detail else f"The worker {reason}."
+        return delay
+
+    async def _run_worker(self, environment: PreparedEnvironment) -> int:
+        tree, scheduler = self.tree, self._credentials.scheduler
+        tree.sandbox = tree.sandbox.with_readable(environment.readable)
         try:
             self.host = _get_local_address(scheduler)
         except OSError as error:
             logger.warning("Cannot find a route to the scheduler at %s: %s", scheduler, error)
-            return WorkerExit.START_FAILED
-        connect = partial(self._connect, scheduler, await prepare_migration())
-        return await self._resources.run(["-m", "computemesh.node_agent.worker"], connect)
+            return WorkerExit.SCHEDULER_LOST
+        try:
+            self._hooks.prepare()
+            tree.prepare()
+            if is_disk_full(tree.sandbox.work):
+                return WorkerExit.DISK_FULL
+            connect = partial(self._connect, await tree.external.prepare())
+            command = [environment.python, "-m", "computemesh.node_agent.worker"]
+            return await tree.run(command, connect, get_python_variables(environment))
+        except OSError as error:
+            logger.warning("Cannot start the worker: %s", error)
+            self._last_output = str(error).encode()
+            return WorkerExit.DISK_FULL if is_disk_full(tree.sandbox.work.parent) else WorkerExit.START_FAILED
 
-    def _connect(self, scheduler: str, migration_directory: str, process: Process) -> Awaitable[object]:
+    def _connect(self, migration_directory: str, process: Process) -> Awaitable[object]:
         """Configure a new worker. This is synchronous, so that no update is lost or precedes the configuration."""
         stdout, stdin = cast(asyncio.StreamReader, process.stdout), cast(asyncio.StreamWriter, process.stdin)
         self._channel = AsyncChannel(stdout, stdin, messages.WorkerToAgent, "worker", MAX_MESSAGE_SIZE)
-        sandbox, allocation = self._resources.sandbox, self._resources.allocation
+        sandbox, resources = self.tree.sandbox, self.tree.resources
         sandboxed = sandbox.layer is not Layer.OFF
         config = WorkerConfig(
-            name=self._identity.name,
-            scheduler=scheduler,
+            name=resources.node,
+            credentials=self._credentials,
+            revoked_nodes=self._revoked_nodes,
             host=self.host,
-            nthreads=allocation.cpu.threads,
-            memory_limit=allocation.memory,
+            nthreads=resources.capacity.cpu.threads,
+            slots=self.slots,
+            memory_limit=resources.capacity.memory,
             max_spill=sandbox.limits.disk // 2 if sandboxed else 0,  # leaves half for the tasks' files
             local_directory=sandbox.local_directory,
-            identity_directory=str(self._identity.directory),
-            credentials=self._read_credentials(),
             confinement=sandbox.confinement if sandboxed else None,
             migration_directory=migration_directory,
         )
         self.send(config)
-        self.send(self._allowlist.snapshot())
         if self._migratable_default:
             self.send(messages.SetMigratableDefault(enabled=True))
-        if not self._enabled.is_set():
-            self._resources.kill()  # the owner returned before there was a process to suspend
+        if self._exit_requested or self._stopping.is_set():
+            self._kill_worker()  # the request arrived before there was a process
         stderr = cast(asyncio.StreamReader, process.stderr)
         return asyncio.gather(self._channel.serve(self._handle_message), self._log_output(stderr))
-
-    def _read_credentials(self) -> Credentials | None:
-        if self._resources.sandbox.layer is Layer.OFF:
-            return None  # the worker reads the files itself
-        return read_credentials(load_identity(self._identity.directory))
 
     def _handle_message(self, message: messages.WorkerToAgent) -> None:
         match message:
             case messages.WorkerReady():
-                self.address, self.main_pids = message.address, self._resources.get_main_pids()
-                logger.info("The worker is ready at %s", message.address)
+                self.address, self.main_pids = message.address[:MAX_TEXT_LENGTH], self.tree.get_main_pids()
+                self._start_failures, self.start_error = 0, ""
+                logger.info("The worker is ready at %s (cluster %s)", self.address, self._credentials.cluster)
+                self._hooks.on_change()
             case messages.WorkerBusy():
-                self.running_tasks = message.tasks
+                self.running_tasks = min(max(0, message.tasks), MAX_TASK_COUNT)
+                # A report can only release slots. Claiming more would take them from other clusters.
+                self._set_occupied(min(self.occupied_slots, message.occupied_slots))
+                self._hooks.on_change()
             case messages.Paused():
                 self._requeued.set()
-                self._resources.end_exemption()
+                self.tree.end_exemption()
             case messages.WorkerFailed():
-                logger.warning("The worker failed to start: %s", message.text)
+                logger.warning("The worker failed to start: %s", message.text[:MAX_TEXT_LENGTH])
+            case NodeEvent() if message.kind in WORKER_EVENT_KINDS and self._events < MAX_WORKER_EVENTS:
+                self._events += 1
+                data = {"cluster": self._credentials.cluster, "peer": str(message.data.get("peer"))[:MAX_TEXT_LENGTH]}
+                self._hooks.report(NodeEvent(kind=message.kind, text=message.text[:MAX_TEXT_LENGTH], data=data))
         for message_type, handler in self._subscribers:
             if isinstance(message, message_type):
                 handler(message)
 
     async def _log_output(self, stream: asyncio.StreamReader) -> None:
         while data := await stream.read(65536):
-            self._output.write(data)
+            self._hooks.output.write(data)
+            self._last_output = (self._last_output + data)[-MAX_TEXT_LENGTH:]
+
+
+def get_python_variables(environment: PreparedEnvironment) -> dict[str, str]:
+    """Return the variables that select `environment`, for the worker and the programs that its tasks start."""
+    inherited = [] if environment.built else os.environ.get("PYTHONPATH", "").split(os.pathsep)
+    variables = {"PYTHONPATH": os.pathsep.join(filter(None, (*environment.pythonpath, *inherited)))}
+    if environment.built:
+        scripts = os.path.dirname(environment.python)  # noqa: PTH120
+        variables["PATH"] = os.pathsep.join((scripts, os.environ.get("PATH", os.defpath)))
+        variables["VIRTUAL_ENV"] = os.path.dirname(scripts)  # noqa: PTH120
+    return variables
 
 
 def _get_local_address(scheduler: str) -> str:

@@ -67,10 +67,8 @@ class FrameKind(IntEnum):
     """From the process, final: JSON statistics, then the traceback of a KeyboardInterrupt."""
     FAILED = 6
     """From the process, final: JSON statistics, then the reason why there is no result."""
-    REQUEST_CREDENTIALS = 7
-    """From the process, one at a time: request ID, PEM certificate signing request."""
-    CREDENTIALS = 8
-    """From the worker: request ID, JSON with the credentials or an ``error``."""
+    SECEDE = 7
+    """From the process, without parts: the task no longer needs its slot."""
     LOAD_CHECKPOINT = 9
     """From the process, one at a time: request ID. Requests the newest checkpoint, then successively older ones."""
     CHECKPOINT_LOADED = 10

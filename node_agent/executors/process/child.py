@@ -3,22 +3,19 @@
 from __future__ import annotations
 
 import contextlib
-import itertools
 import json
 import os
 import signal
 import sys
-import tempfile
 import threading
 import time
 import traceback
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-import computemesh
 from computemesh.node_agent.executors.process.channel import (
     Buffer,
     ByteReader,
@@ -33,6 +30,7 @@ from computemesh.node_agent.executors.process.channel import (
 from computemesh.node_agent.executors.process.output import LogForwarder
 from computemesh.node_agent.executors.process.preload import uses_deferred_modules
 from computemesh.node_agent.platforms.processes import get_peak_memory, reset_peak_memory
+from computemesh.runtime import cluster
 from computemesh.utils.time import install_steady_clock
 
 if TYPE_CHECKING:
@@ -117,7 +115,7 @@ def run_task(run_spec: Task, data: Mapping[Key, object], clock_offset: float) ->
 
     from computemesh.node_agent.worker.dask_compat import execute_task
 
-    # Nested computations run locally, because this process has no scheduler connection.
+    # Nested computations run locally, unless the task has connected a client.
     with dask.config.set(scheduler="threads"):
         message = execute_task(run_spec, data, clock_offset)
     exception = message.pop("actual_exception", None)
@@ -128,36 +126,36 @@ def run_task(run_spec: Task, data: Mapping[Key, object], clock_offset: float) ->
 
 
 def _install_client() -> None:
-    """Make Dask's `get_client` and `worker_client` connect as the user who submitted the task."""
+    """Make Dask's `get_client`, `worker_client` and coordination primitives connect to the task's cluster."""
+    from distributed import Client
+
     from computemesh.node_agent.worker.dask_compat import patch_task_process
 
-    connections: list[Any] = []
+    clients: list[Client] = []
+    lock = threading.Lock()
 
-    def get_client(address: str | None = None, timeout: object = None, resolve_address: bool = True) -> Client:
-        # An earlier task in this process may have closed the client.
-        if not connections or connections[0].client.status != "running":
-            connections[:] = [computemesh.connect()]
-        client: Client = connections[0].client
-        return client
+    def connect() -> Client:
+        with lock:
+            # The task, or an earlier one in this process, may have closed the client.
+            if not clients or clients[0].status != "running":
+                if (security := cluster.get_task_security()) is None:
+                    raise ValueError("No global client found, and this worker is not part of a mesh.")
+                clients[:] = [Client(security.scheduler_address, security=security, name="worker-task")]
+            return clients[0]
 
-    @contextlib.contextmanager
-    def worker_client(timeout: object = None, separate_thread: bool = True) -> Iterator[Client]:
-        yield get_client()
-
-    patch_task_process(get_client, worker_client)
+    patch_task_process(connect, cluster.secede_task)
 
 
-def serve(channel: ByteStream) -> None:
+def serve(channel: ByteStream, translate_path: Callable[[str], str] = str) -> None:
     """Receive a task from `channel`, run it, and send its outcome.
 
     Repeat if the worker allows reuse and the task left no threads or child processes behind.
+    `translate_path` converts an entry of the worker's `sys.path` for this process.
     """
     import computemesh.runtime.checkpoints
     import computemesh.runtime.multiprocessing_pickle
     import computemesh.runtime.output
-    import computemesh.security.delegation
     from computemesh.exceptions import RequestRejectedError
-    from computemesh.protocol.codec import from_builtins
     from computemesh.runtime.process_state import SavedProcessState
 
     install_steady_clock()
@@ -183,30 +181,15 @@ def serve(channel: ByteStream) -> None:
 
     checkpoints = CheckpointClient(send)
     tasks: SimpleQueue[tuple[Buffer, ...]] = SimpleQueue()
-    responses: SimpleQueue[tuple[Buffer, ...]] = SimpleQueue()
-    request_lock = threading.Lock()
-    request_ids = itertools.count(1)
 
-    def request_credentials(request: bytes) -> computemesh.security.delegation.DelegatedCredentials:
-        reject_forked_child()
-        with request_lock:
-            request_id = str(next(request_ids)).encode()
-            send(FrameKind.REQUEST_CREDENTIALS, [request_id, request])
-            response_id, payload = responses.get()
-            while bytes(response_id) != request_id:
-                response_id, payload = responses.get()
-        response = json.loads(bytes(payload))
-        if response.get("error"):
-            raise RequestRejectedError(f"This task is not allowed to use the mesh: {response['error']}")
-        # "home" is empty if the worker cannot write to a directory that this process can access.
-        return from_builtins(
-            {**response, "home": response["home"] or tempfile.mkdtemp()},
-            computemesh.security.delegation.DelegatedCredentials,
-        )
+    def secede() -> None:
+        if os.getpid() == pid:
+            send(FrameKind.SECEDE, [])
 
+    cluster.install(secede)
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})  # inherited, so the receiver never gets SIGINT
     threading.Thread(
-        target=_receive_frames, args=(channel, tasks, responses, checkpoints), name="computemesh-receiver", daemon=True
+        target=_receive_frames, args=(channel, tasks, checkpoints), name="computemesh-receiver", daemon=True
     ).start()
     write_frame(channel, FrameKind.READY, [str(os.getpid()).encode()])
     initial_state, logs = SavedProcessState(), LogForwarder(emit)
@@ -216,12 +199,11 @@ def serve(channel: ByteStream) -> None:
         initial_state.restore()
         _defer_interrupts()
         computemesh.runtime.output.install(emit)
-        computemesh.security.delegation.install(request_credentials)
         computemesh.runtime.checkpoints.install(checkpoints.create_backend())
         logs.reset()
         reset_peak_memory()
         header, cpu_start = json.loads(bytes(task[0])), _cpu_time()
-        kind, parts = _run_interruptibly(header["path"], task[1:])
+        kind, parts = _run_interruptibly([translate_path(entry) for entry in header["path"]], task[1:])
         for stream in (sys.stdout, sys.stderr):
             with contextlib.suppress(Exception):
                 stream.flush()
@@ -299,7 +281,6 @@ def _encode_stats(cpu_start: float, reusable: bool) -> bytes:
 def _receive_frames(
     channel: ByteReader,
     tasks: SimpleQueue[tuple[Buffer, ...]],
-    responses: SimpleQueue[tuple[Buffer, ...]],
     checkpoints: CheckpointClient,
 ) -> None:
     """Dispatch frames from the worker. Kill this process group when the channel closes."""
@@ -310,6 +291,4 @@ def _receive_frames(
                 tasks.put(frame.parts)
             elif frame.kind in (FrameKind.CHECKPOINT_LOADED, FrameKind.CHECKPOINT_SAVED):
                 checkpoints.handle_response(frame)
-            else:
-                responses.put(frame.parts)
     os.killpg(0, signal.SIGKILL)

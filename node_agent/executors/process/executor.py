@@ -64,7 +64,6 @@ from computemesh.node_agent.executors.process.outcomes import (
 )
 from computemesh.node_agent.executors.process.pool import REUSE_TIMEOUT, ForkedProcess, ReusePool, WarmPool
 from computemesh.node_agent.platforms.processes import get_peak_memory
-from computemesh.node_agent.worker.credentials import CredentialBroker
 from computemesh.node_agent.worker.dask_compat import get_event_loop
 from computemesh.node_agent.worker.task_logs import TaskLogPlugin
 from computemesh.protocol.dask_extensions import (
@@ -236,20 +235,18 @@ class ProcessExecutor(Executor):
         self._checkpoints = checkpoints
         self.node = str(worker.name)
         self.grace_period = config.get_seconds("notebook.interrupt-grace")
-        self._confinement = confinement
         self.pool = WarmPool(pool_size, confinement=confinement)
         self._reusable = ReusePool()
         self._migratable = migratable
         self.running: dict[Key, TaskAttempt] = {}
         self.usage = UsageReporter(worker)
         self.counts = {"finished": 0, "failed": 0, "stopped": 0}
-        self._credentials = CredentialBroker(worker)
         self._threads = ThreadPoolExecutor(MAX_PROCESSES, thread_name_prefix="process")
         self.bind(worker)
 
     def bind(self, worker: Worker) -> None:
         """Use `worker` from now on. A reconnect replaces the worker but keeps the executor."""
-        self.worker = self.usage.worker = self._credentials.worker = worker
+        self.worker = self.usage.worker = worker
         if self._migratable is not None:
             expose_uploads(Path(worker.local_directory))
 
@@ -292,13 +289,12 @@ class ProcessExecutor(Executor):
         else:
             self._interrupt(attempt, StopReason.INTERRUPT)
 
-    def secede(self, key: Key, **_kwargs: object) -> None:
+    def _secede(self, attempt: TaskAttempt) -> None:
         """Free the slot of a task that submits other tasks and may wait for them."""
-        attempt = self.running.get(key)
-        if attempt is not None:
+        if self.running.get(attempt.key) is attempt and attempt.run_id >= 0:
             elapsed = time.monotonic() - attempt.start_time
             self.worker.handle_stimulus(
-                SecedeEvent(key=key, compute_duration=elapsed, stimulus_id=f"mesh-secede-{time.time()}")
+                SecedeEvent(key=attempt.key, compute_duration=elapsed, stimulus_id=f"mesh-secede-{time.time()}")
             )
 
     def cancel(self, key: Key) -> None:
@@ -416,7 +412,6 @@ class ProcessExecutor(Executor):
                     self._report_process(attempt, process.name)
                 return self._read_frames(attempt, process, dispatched_at)
             finally:
-                self._credentials.remove(attempt.key)
                 if attempt.detach() and isinstance(process, ForkedProcess):
                     self._reusable.release(attempt.reuse_group, process)
                     self._call_later(REUSE_TIMEOUT, self._expire_reusable)
@@ -486,10 +481,8 @@ class ProcessExecutor(Executor):
             while (frame := process.read()).kind not in FINAL_FRAMES:
                 if frame.kind is FrameKind.READY:
                     continue  # replayed after a migration
-                if frame.kind is FrameKind.REQUEST_CREDENTIALS:
-                    request_id, request = frame.parts
-                    response = self._credentials.request(attempt.key, bytes(request), self._get_task_directory(process))
-                    process.reply(FrameKind.CREDENTIALS, [request_id, response])
+                if frame.kind is FrameKind.SECEDE:
+                    self._loop.call_soon_threadsafe(self._secede, attempt)
                     continue
                 if frame.kind in CHECKPOINT_FRAMES:
                     self._checkpoints.handle_frame(attempt.key, frame, process.reply)
@@ -513,13 +506,6 @@ class ProcessExecutor(Executor):
         if stats["preload_deferred"]:
             self.pool.preload_deferred()
         return _parse_final_frame(frame.kind, frame.parts)
-
-    def _get_task_directory(self, process: TaskProcess) -> str:
-        if isinstance(process, MigratableProcess):
-            return ""
-        if self._confinement is None:
-            return str(self.worker.local_directory)
-        return str(Path(self._confinement.tasks, str(process.pid)))
 
     def _record_usage(self, attempt: TaskAttempt, cpu: float, peak: int, dispatched_at: float) -> None:
         runtime, dispatch_time = time.monotonic() - attempt.start_time, dispatched_at - attempt.start_time

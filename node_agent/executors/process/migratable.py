@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
 from computemesh.node_agent.executors.process.channel import Buffer, Frame, FrameKind, WorkerFileChannel, read_frame
-from computemesh.node_agent.migration.container.mounts import WORKER_MOUNT, to_container_path
+from computemesh.node_agent.migration.container.mounts import WORKER_MOUNT
 from computemesh.protocol.base import Message
 from computemesh.protocol.worker import AdoptProcess, ProcessExited, ProcessStarted, SignalProcess, StartProcess
 from computemesh.utils.errors import log_and_suppress
@@ -39,12 +39,12 @@ def expose_uploads(directory: Path) -> None:
 
 
 def translate_sys_path(path: Iterable[str], directory: str) -> list[str]:
-    """Translate a module search path to paths in the container. `directory` is the worker's local directory."""
+    """Translate the entries of a module search path that lie in the worker's local `directory` to the container.
+
+    The task process translates the entries in its Python environment (see `migratable_child`).
+    """
     uploads = f"{WORKER_MOUNT}/{UPLOADS}"
-    return [
-        uploads + entry.removeprefix(directory) if entry.startswith(directory) else to_container_path(entry)
-        for entry in path
-    ]
+    return [uploads + entry.removeprefix(directory) if entry.startswith(directory) else entry for entry in path]
 
 
 class ProcessUnavailableError(Exception):

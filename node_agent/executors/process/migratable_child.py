@@ -8,6 +8,7 @@ The *channel* is the set of files through which the process communicates with it
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import sys
 import tempfile
@@ -16,6 +17,7 @@ from pathlib import Path
 from computemesh.node_agent.executors.process.channel import HOME_DIR, TMP_DIR, TaskFileChannel
 from computemesh.node_agent.executors.process.child import serve
 from computemesh.node_agent.executors.process.preload import get_preload_modules, preload
+from computemesh.node_agent.migration.container.environment import RELOCATIONS_VARIABLE, relocate
 
 
 def main() -> None:
@@ -28,7 +30,8 @@ def main() -> None:
     os.environ["TMPDIR"] = str(directory / TMP_DIR)
     tempfile.tempdir = None  # makes tempfile read TMPDIR again
     preload(get_preload_modules())
-    serve(TaskFileChannel(directory))
+    relocations = json.loads(os.environ.get(RELOCATIONS_VARIABLE, "{}"))
+    serve(TaskFileChannel(directory), lambda path: relocate(path, relocations))
     for stream in (sys.stdout, sys.stderr):
         with contextlib.suppress(Exception):
             stream.flush()

@@ -24,7 +24,7 @@ from computemesh.node_agent.checkpoints.plugin import CheckpointExtension
 from computemesh.node_agent.executors.process.executor import EXECUTOR_NAME, ProcessExecutor
 from computemesh.node_agent.executors.process.migratable import MigratableProcessClient
 from computemesh.node_agent.worker.dask_compat import Execute, wrap_execute
-from computemesh.protocol.dask_extensions import ADOPT_ANNOTATION, SECEDE_OP, SIGNAL_TASK_OP
+from computemesh.protocol.dask_extensions import ADOPT_ANNOTATION, SIGNAL_TASK_OP
 from computemesh.protocol.worker import TaskProcessRef
 from computemesh.sandbox.confinement import Confinement
 
@@ -141,7 +141,6 @@ class ProcessExecutorPlugin(WorkerPlugin):
         if self._migratable is not None:
             self.migration_defaults.install(worker)
         worker.stream_handlers[SIGNAL_TASK_OP] = self.executor.signal
-        worker.stream_handlers[SECEDE_OP] = self.executor.secede
 
     def cancel(self, key: Key) -> None:
         """Kill the task's process, if it has one, and release its checkpoint backend."""

@@ -44,8 +44,8 @@ class CpuShare:
 
 
 @dataclass(frozen=True, slots=True)
-class Allocation:
-    """The resources that one process tree may use."""
+class Capacity:
+    """The resources that all process trees together may use."""
 
     cpu: CpuShare
     memory: int
@@ -85,8 +85,8 @@ def parse_memory_limit(total: int, memory: str) -> int:
     return limit
 
 
-def apply_policy(maximum: Allocation, info: NodeInfo, policy: Policy, total_memory: int) -> tuple[Allocation, NodeInfo]:
-    """Reduce an allocation, and the node information that advertises it, to the limits of `policy`."""
+def apply_policy(maximum: Capacity, info: NodeInfo, policy: Policy, total_memory: int) -> tuple[Capacity, NodeInfo]:
+    """Reduce the capacity, and the node information that advertises it, to the limits of `policy`."""
     fraction = max(MIN_CPU_FRACTION, min(maximum.cpu.fraction, policy.cpu / 100))
     threads = maximum.cpu.threads
     if fraction < maximum.cpu.fraction:
@@ -97,6 +97,6 @@ def apply_policy(maximum: Allocation, info: NodeInfo, policy: Policy, total_memo
     gpus = math.floor(len(info.gpus) * policy.gpu / 100)
     core_speed = info.core_speed * cpu.thread_speed / maximum.cpu.thread_speed
     return (
-        Allocation(cpu, memory, gpus if gpus < len(info.gpus) else None),
+        Capacity(cpu, memory, gpus if gpus < len(info.gpus) else None),
         replace(info, cores=float(threads), ram=memory, core_speed=core_speed, gpus=info.gpus[:gpus]),
     )

@@ -1,0 +1,77 @@
+"""Runs the commands that build a user's environment, in that user's sandbox and within the node's limits."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from asyncio.subprocess import Process
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import cast
+
+from computemesh.node_agent.allocations.sandboxes import SandboxFactory
+from computemesh.node_agent.resources.manager import ResourceManager
+
+MAX_LINE_LENGTH = 2**16
+
+
+class BuildRunner:
+    """The agent's `computemesh.environments.builder.CommandRunner`. `get_slots` returns a user's granted slots."""
+
+    def __init__(self, resources: ResourceManager, sandboxes: SandboxFactory, get_slots: Callable[[str], int]) -> None:
+        self._resources, self._sandboxes, self._get_slots = resources, sandboxes, get_slots
+
+    async def __call__(
+        self,
+        user: str,
+        command: Sequence[str],
+        *,
+        writable: Sequence[Path],
+        readable: Sequence[Path],
+        variables: Mapping[str, str],
+        on_output: Callable[[str], None],
+    ) -> int:
+        """Run `command` once the node is available, and return its exit code. Cancellation kills the command."""
+        await self._resources.enabled.wait()
+        sandbox = self._sandboxes.create(user)
+        if sandbox.user is not None:
+            for directory in writable:
+                await asyncio.to_thread(_change_owner, directory, sandbox.user)
+        # The directories that the owner shares with tasks are not needed for a build.
+        sandbox = replace(sandbox, writable=tuple(map(str, writable))).with_readable(map(str, readable))
+        tree = self._resources.add_tree(user, sandbox)
+        tree.slots = max(1, self._get_slots(user))
+
+        async def communicate(process: Process) -> None:
+            cast(asyncio.StreamWriter, process.stdin).close()
+            await asyncio.gather(*(_read_lines(stream, on_output) for stream in (process.stdout, process.stderr)))
+
+        try:
+            self._sandboxes.prepare()
+            tree.prepare()
+            return await tree.run(command, communicate, variables)
+        finally:
+            self._resources.remove_tree(tree)
+            self._sandboxes.remove(sandbox)
+
+
+async def _read_lines(stream: asyncio.StreamReader | None, on_line: Callable[[str], None]) -> None:
+    rest = b""
+    while stream is not None and (data := await stream.read(MAX_LINE_LENGTH)):
+        *lines, rest = (rest[-MAX_LINE_LENGTH:] + data).split(b"\n")
+        for line in lines:
+            on_line(line.decode(errors="replace").rstrip())
+    if rest:
+        on_line(rest.decode(errors="replace").rstrip())
+
+
+def _change_owner(directory: Path, uid: int) -> None:
+    """Give `directory` and its contents to `uid`, unless that user already owns the directory."""
+    if directory.lstat().st_uid == uid:
+        return
+    # With directory descriptors, a symbolic link cannot redirect chown to other files.
+    for _, _, files, descriptor in os.fwalk(directory, topdown=False):
+        for name in files:
+            os.chown(name, uid, uid, dir_fd=descriptor, follow_symlinks=False)
+        os.fchown(descriptor, uid, uid)
