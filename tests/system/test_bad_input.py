@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import pickle
 import signal
 import socket
@@ -17,11 +16,11 @@ from pathlib import Path
 import psutil
 import pytest
 
+from computemesh._version import __version__
 from computemesh.exceptions import AuthenticationError, DriverError, DriverUnreachableError, RequestRejectedError
 from computemesh.net.address import parse_address
 from computemesh.net.api_client import DriverClient, enroll
 from computemesh.security.certificates import Role
-from computemesh.security.credentials import load_identity
 from computemesh.testing import MeshHarness, run_cli, wait_for
 from tests.system.conftest import new_cluster
 
@@ -251,7 +250,8 @@ def test_unauthenticated_data_not_unpickled(driver: MeshHarness, tmp_path, port)
     attack = pickle.dumps(Exploit(marker))
     if port == "worker":
         driver.start_nodes("target")
-        address = ("127.0.0.1", int(driver.node("target")["worker"].rpartition(":")[2]))
+        driver.dask_client().close()
+        address = ("127.0.0.1", int(driver.worker_address("target").rpartition(":")[2]))
     elif port == "agent":
         driver.start_nodes("receiver")
         if not (ports := get_migration_ports(driver, "receiver")):
@@ -281,91 +281,57 @@ def test_unauthenticated_data_not_unpickled(driver: MeshHarness, tmp_path, port)
         except OSError:
             pass
     assert not marker.exists()
-    assert driver.api.status().scheduler
+    assert driver.api.status()
 
 
 def test_node_cannot_act_as_client(driver: MeshHarness, tmp_path):
-    """Both the driver and the scheduler reject client requests with a node certificate."""
-    from distributed import Client
-
-    from computemesh.security.dask_tls import MeshSecurity
-
     token = driver.token("node")
     node = enroll(driver.address, token["ca"], token["token"], tmp_path / "node", "spy")
-    with pytest.raises(RequestRejectedError, match="your role is node"):
-        DriverClient(node).nodes()
-    with pytest.raises(RequestRejectedError, match="your role is node"):
-        DriverClient(node).post("/v1/tokens", {"role": "admin", "lifetime": 60})
-    scheduler = driver.api.status().scheduler
-    with pytest.raises((OSError, TimeoutError)):
-        Client(scheduler, security=MeshSecurity(node), timeout=5)
-    wait_for(
-        lambda: any("register-client" in event["text"] for event in driver.events("operation-rejected")),
-        "the rejection event",
-    )
+    for path in ("/v1/nodes", "/v1/clusters"):
+        with pytest.raises(RequestRejectedError, match="your role is node"):
+            DriverClient(node).get(path)
+    for path in ("/v1/tokens", "/v1/clusters", "/v1/clusters/admin-1/credentials"):
+        with pytest.raises(RequestRejectedError, match="your role is node"):
+            DriverClient(node).post(path, {"role": "admin", "lifetime": 60})
 
 
-async def test_pickle_from_node_rejected(driver: MeshHarness, tmp_path):
-    from distributed.comm import connect
-    from distributed.protocol import to_serialize
-    from distributed.protocol.serialize import ToPickle
-
-    from computemesh.security.dask_tls import MeshSecurity
-    from computemesh.security.peer_verification import PeerVerifier
-
-    marker = tmp_path / "evidence"
-    token = driver.token("node")
-    node = enroll(driver.address, token["ca"], token["token"], tmp_path / "node", "liar")
-    security = MeshSecurity(node, PeerVerifier(allowlist=None))
-    for wrapped in (ToPickle(Exploit(marker)), to_serialize(Exploit(marker))):
-        comm = await connect(driver.api.status().scheduler, **security.get_connection_args("worker"))
-        try:
-            await comm.write({"op": "heartbeat_worker", "address": wrapped, "reply": True})
-            await comm.read()
-        except OSError:
-            pass
-        finally:
-            comm.abort()
-    assert not marker.exists()
-
-
-def test_revoked_user_disconnected(driver: MeshHarness, tmp_path):
-    from distributed import Client
-
-    from computemesh.security.dask_tls import MeshSecurity
-
-    token = driver.token("user", name="mallory")
-    mallory = enroll(driver.address, token["ca"], token["token"], tmp_path / "user")
-    scheduler = driver.api.status().scheduler
-    with Client(scheduler, security=MeshSecurity(mallory), timeout=20) as client:
+def test_revoked_user_disconnected(driver: MeshHarness):
+    mallory = driver.login("mallory")
+    with driver.dask_client(mallory, wait=False) as client:
         assert client.scheduler_info()["address"]
         assert run_cli("revoke", "mallory", "--home", str(driver.home)).returncode == 0
         wait_for(lambda: client.status != "running", "the connection to close")
-    with pytest.raises((AuthenticationError, DriverError)):
-        DriverClient(mallory).nodes()
-    with pytest.raises((OSError, TimeoutError)):
-        Client(scheduler, security=MeshSecurity(mallory), timeout=3)
+    with pytest.raises(AuthenticationError):
+        driver.dask_client(mallory)
 
 
-def test_run_on_scheduler_requires_admin(driver: MeshHarness, tmp_path):
-    from distributed import Client
-
-    from computemesh.security.dask_tls import MeshSecurity
-
-    token = driver.token("user", name="curious")
-    user = enroll(driver.address, token["ca"], token["token"], tmp_path / "user")
-    assert user.role is Role.USER
-    scheduler = driver.api.status().scheduler
-    with Client(scheduler, security=MeshSecurity(user), timeout=20) as client, pytest.raises(OSError):
-        client.run_on_scheduler(os.getpid)
-    with Client(scheduler, security=MeshSecurity(load_identity(driver.home / "admin")), timeout=20) as client:
-        assert client.run_on_scheduler(os.getpid) > 0
+@pytest.mark.parametrize(
+    ("change", "message"),
+    [
+        ({"name": "../x"}, "Invalid cluster name"),
+        ({"options": {"minimum": 3, "maximum": 2}}, "Invalid cluster size"),
+        ({"options": {"minimum": 10**30}}, "Invalid cluster size"),
+        ({"options": {"pools": [""]}}, "Invalid pools"),
+        ({"environment": {"python": "3.11"}}, "no computemesh"),
+        ({"environment": {"python": "3.11", "packages": [{"name": "--index-url", "version": "1"}]}}, "--index-url"),
+        ({"environment": 1}, "Invalid ClusterRequest"),
+    ],
+)
+def test_invalid_cluster_request(driver: MeshHarness, change, message):
+    environment = {"python": "3.11", "packages": [{"name": "computemesh", "version": __version__}]}
+    before = driver.api.clusters()
+    with pytest.raises(RequestRejectedError, match=message):
+        driver.api.post("/v1/clusters", {"environment": environment, **change})
+    assert len(driver.api.clusters()) == len(before)
 
 
 @pytest.mark.netns  # Only root can list the sockets of a sandboxed process.
 def test_only_tls_ports_listen(driver: MeshHarness, tmp_path):
-    """The driver, the scheduler, the worker and an agent that supports migration each have one port."""
+    """The driver, the router, the scheduler, the worker and an agent that supports migration each have one port."""
     driver.start_nodes("listener")
+    with driver.dask_client() as client:
+        scheduler_port = client.run_on_scheduler(lambda dask_scheduler: dask_scheduler.listener.get_host_port()[1])
+        server_name = client.security.cluster
     ports = {}
     for name in ("driver", "listener"):
         process = psutil.Process(driver.processes[name].pid)
@@ -373,19 +339,28 @@ def test_only_tls_ports_listen(driver: MeshHarness, tmp_path):
             for connection in member.net_connections("inet"):
                 if connection.status == psutil.CONN_LISTEN:
                     ports[connection.laddr.port] = name
-    worker_port = int(driver.node("listener")["worker"].rpartition(":")[2])
-    expected = {driver.port: "driver", driver.scheduler_port: "driver", worker_port: "listener"}
+    worker_port = int(driver.worker_address("listener").rpartition(":")[2])
+    expected = {
+        driver.port: "driver",
+        driver.scheduler_port: "driver",
+        scheduler_port: "driver",
+        worker_port: "listener",
+    }
     assert ports == expected | dict.fromkeys(get_migration_ports(driver, "listener"), "listener")
     for port in ports:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
-        with socket.create_connection(("127.0.0.1", port)) as plain, context.wrap_socket(plain) as secured:
+        with (
+            socket.create_connection(("127.0.0.1", port)) as plain,
+            context.wrap_socket(plain, server_hostname=server_name) as secured,
+        ):
             assert secured.version() == "TLSv1.3"
 
 
 def test_driver_files_are_private(driver: MeshHarness):
     for file in (driver.home / "driver").rglob("*"):
-        if file.name != "lock":
+        # Sandboxes with other user IDs must read the environments. The enclosing directory is private.
+        if file.name != "lock" and "environments" not in file.parts:
             assert file.stat().st_mode & 0o077 == 0, file
 
 
@@ -409,7 +384,6 @@ def test_concurrent_renewal(driver: MeshHarness, tmp_path):
     ("changes", "message"),
     [
         ({"computemesh": "0.9.9"}, "computemesh 0.9.9 is incompatible"),
-        ({"python": "3.8"}, "Python 3.8 does not match"),
         ({"name": "somebody-else"}, "is not valid for node somebody-else"),
     ],
 )
@@ -436,14 +410,9 @@ def test_old_enrollment_rejected(driver: MeshHarness):
         assert "too old for the driver" in json.load(response)["error"]
 
 
-async def test_dask_mismatch_is_unschedulable(driver: MeshHarness, tmp_path):
-    from computemesh.protocol.agent import DriverToAgent
-    from computemesh.protocol.codec import decode_known
-
-    connection = await connect_agent(driver, tmp_path, distributed="2025.1.0")
-    assert decode_known(await connection.read_message(), DriverToAgent).scheduler == ""
-    name = next(node["info"]["name"] for node in driver.api.nodes() if node["info"]["distributed"] == "2025.1.0")
-    assert f"`mesh upgrade --node {name}`" in driver.node(name)["unschedulable_reasons"][0]
+async def test_other_python_and_dask_accepted(driver: MeshHarness, tmp_path):
+    connection = await connect_agent(driver, tmp_path, python="3.13", distributed="2025.1.0")
+    assert json.loads(await connection.read_message())["op"] == "welcome"
     connection.close()
 
 

@@ -144,7 +144,7 @@ def assert_uninterrupted(future: Future, directory: Path) -> None:
 
 def test_resume_after_worker_kill(cluster: MeshHarness, blocked_task):
     future, directory, runner, _ = blocked_task
-    worker = cluster.node(runner)["worker"]
+    worker = cluster.worker_address(runner)
     cluster.worker_process(runner).kill()
     assert_resumed(future, directory)
     wait_for_new_worker(cluster, runner, worker)

@@ -25,8 +25,8 @@ def test_driver_clock_jumps(tmp_path: Path):
     with new_cluster(tmp_path) as cluster:
         cluster.start_driver(**clock.environment)
         cluster.start_nodes("desk")
-        scheduler = cluster.scheduler_process().pid
         with cluster.dask_client() as client:
+            scheduler = cluster.scheduler_process().pid
             for jump in (3600, 0, -3600, 0):
                 clock.set(jump)
                 # Let periodic callbacks schedule their next run with the shifted clock.

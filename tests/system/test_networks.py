@@ -61,7 +61,8 @@ def running_laptop(lan: MeshHarness) -> None:
 
 
 def test_join_by_discovery(lan: MeshHarness):
-    assert lan.wait_for_nodes("laptop")[0].startswith(f"tls://{lan.hosts['laptop'].address}:")
+    with lan.dask_client():
+        assert lan.worker_address("laptop").startswith(f"tls://{lan.hosts['laptop'].address}:")
 
 
 def test_node_address_change(lan: MeshHarness):
@@ -74,21 +75,22 @@ def test_node_address_change(lan: MeshHarness):
             lan.hosts["laptop"].add_address("10.55.0.8/24")
             wait_for(lambda: "the worker stays at" in lan.log("laptop"), "the agent to ignore the second address")
             lan.hosts["laptop"].set_address("10.55.0.9/24")
-            wait_for(lambda: "10.55.0.9" in lan.node("laptop")["worker"], "a worker at the new address")
+            wait_for(lambda: "10.55.0.9" in lan.worker_address("laptop"), "a worker at the new address")
             release_file.touch()
             return str(task.result(timeout=DEFAULT_TIMEOUT))
 
     assert lan.hosts["driver"].call(run_task) == str(release_file)
-    assert lan.wait_for_nodes("laptop")[0].startswith("tls://10.55.0.9:")
+    assert lan.wait_for_workers("laptop")[0].startswith("tls://10.55.0.9:")
 
 
 def test_worker_survives_link_loss(lan: MeshHarness):
-    before = lan.wait_for_nodes("laptop")[0]
+    lan.dask_client().close()
+    before = lan.wait_for_workers("laptop")[0]
     suspected = len(lan.events("node-suspected"))
     lan.hosts["laptop"].unplug()
     wait_for(lambda: len(lan.events("node-suspected")) > suspected, "the node to be suspected")
     lan.hosts["laptop"].plug_in()
-    assert lan.wait_for_nodes("laptop")[0] == before, "the worker must not restart"
+    assert lan.wait_for_workers("laptop")[0] == before, "the worker must not restart"
 
 
 def test_rediscovery_ignores_impostor(lan: MeshHarness, network: VirtualNetwork):

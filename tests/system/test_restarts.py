@@ -16,8 +16,8 @@ from computemesh.exceptions import AuthenticationError, RequestRejectedError
 from computemesh.net.api_client import DriverClient, enroll
 from computemesh.security.certificates import Role
 from computemesh.security.credentials import load_identity
-from computemesh.testing import MeshHarness, run_cli, wait_for
-from tests.system.conftest import wait_for_file, wait_for_new_worker
+from computemesh.testing import MeshHarness, is_alive, run_cli, wait_for
+from tests.system.conftest import new_cluster, wait_for_file, wait_for_new_worker
 
 pytestmark = pytest.mark.e2e
 
@@ -46,13 +46,9 @@ def block(release_file: str, started_file: str) -> int:
 
 def test_new_driver_adopts_scheduler(cluster: MeshHarness):
     cluster.start_nodes("desk")
-    scheduler, release_file, started_file = (
-        cluster.scheduler_process(),
-        cluster.shared / "release",
-        cluster.shared / "started",
-    )
-    worker = cluster.worker_process("desk")
+    release_file, started_file = cluster.shared / "release", cluster.shared / "started"
     with cluster.dask_client() as client:
+        scheduler, worker = cluster.scheduler_process(), cluster.worker_process("desk")
         finished = client.submit(sum, [1, 2])
         assert finished.result(timeout=30) == 3
         future = client.submit(block, str(release_file), str(started_file), pure=False)
@@ -96,9 +92,11 @@ def test_usage_exact_after_driver_crash(cluster: MeshHarness):
     event = cluster.api.get("/v1/audit?kind=node-info-updated")[0]
     assert (event["actor"], event["source"]) == ("desk", "127.0.0.1"), "an agent's messages are attributed to its node"
     assert "desk" in run_cli("savings", "--home", str(cluster.home)).stdout
-    metrics = fetch_metrics(cluster)
+    with cluster.dask_client(wait=False):
+        metrics = fetch_metrics(cluster)
+    series = f'dask_scheduler_tasks{{cluster="{cluster.api.clusters()[0].id}",state="memory"}}'
     assert float(metrics["computemesh_available_seconds_total"]) >= sum(before.values()) - 0.01
-    assert metrics['dask_scheduler_tasks{state="memory"}'] == "0.0", "Dask's metrics must be included"
+    assert metrics[series] == "0.0", "Dask's metrics must be included"
 
 
 def fetch_metrics(cluster: MeshHarness) -> dict[str, str]:
@@ -112,7 +110,7 @@ def fetch_metrics(cluster: MeshHarness) -> dict[str, str]:
 def test_scheduler_restart_fails_futures(cluster: MeshHarness):
     cluster.start_nodes("desk")
     with cluster.dask_client() as client:
-        worker, started_file = cluster.node("desk")["worker"], cluster.shared / "started"
+        worker, started_file = cluster.worker_address("desk"), cluster.shared / "started"
         future = client.submit(block, str(cluster.shared / "never"), str(started_file))
         wait_for(started_file.exists, "the task to start")
         cluster.scheduler_process().kill()
@@ -127,11 +125,44 @@ def test_scheduler_restart_fails_futures(cluster: MeshHarness):
         assert client.submit(lambda: 42).result(timeout=60) == 42
 
 
+def test_idle_worker_and_cluster_stop(tmp_path):
+    with new_cluster(tmp_path) as cluster:
+        cluster.start_driver(
+            DASK_COMPUTEMESH__CLUSTERS__IDLE_TIMEOUT="3s",
+            DASK_COMPUTEMESH__CLUSTERS__WORKER_IDLE_TIMEOUT="2s",
+            DASK_COMPUTEMESH__CLUSTERS__WARM_WORKERS="0",
+        )
+        cluster.start_nodes("desk")
+        with cluster.dask_client(cluster.login("alice"), wait=False) as client:
+            assert client.submit(abs, -1).result(90) == 1
+            [ended] = wait_for(lambda: cluster.events("allocation-ended"), "the idle worker to be retired")
+            assert (ended["actor"], "idle" in ended["text"]) == ("alice", True)
+            assert client.submit(abs, -2).result(90) == 2
+            scheduler = cluster.scheduler_process()
+        [stopped] = wait_for(lambda: cluster.events("cluster-stopped"), "the idle cluster to stop")
+        assert "idle" in stopped["text"]
+        wait_for(lambda: not is_alive(scheduler), "the scheduler to exit")
+
+
+def test_long_task_is_preempted(tmp_path):
+    with new_cluster(tmp_path) as cluster:
+        cluster.start_driver(DASK_COMPUTEMESH__CLUSTERS__GRACE_PERIOD="1s")
+        cluster.start_nodes("desk")
+        release, started = cluster.shared / "release", cluster.shared / "started"
+        with cluster.dask_client(cluster.login("alice"), set_as_default=False) as alice:
+            long = alice.submit(block, str(release), str(started))
+            wait_for(started.exists, "Alice's task to start")
+            with cluster.dask_client(cluster.login("bob"), set_as_default=False) as bob:
+                assert bob.submit(abs, -1).result(120) == 1
+            release.touch()
+            assert long.result(120)
+
+
 def test_agent_kill_stops_worker(cluster: MeshHarness):
     cluster.start_nodes("desk", "rack")
-    worker = cluster.worker_process("desk")
     with cluster.dask_client() as client:
-        address, release_file = cluster.node("desk")["worker"], cluster.shared / "release"
+        worker = cluster.worker_process("desk")
+        address, release_file = cluster.worker_address("desk"), cluster.shared / "release"
         future = client.submit(wait_for_file, str(release_file), workers=[address], allow_other_workers=True)
         wait_for(lambda: client.processing().get(address), "the task on desk")
         cluster.stop("desk", signal.SIGKILL)
@@ -146,11 +177,10 @@ def test_agent_kill_stops_worker(cluster: MeshHarness):
 
 def test_killed_worker_restarts(cluster: MeshHarness):
     cluster.start_nodes("desk")
-    before = cluster.worker_process("desk")
-    before.kill()
-    wait_for(lambda: before.pid != cluster.worker_process("desk").pid, "another worker")
-    cluster.wait_for_nodes("desk")
     with cluster.dask_client() as client:
+        before = cluster.worker_process("desk")
+        before.kill()
+        wait_for(lambda: before.pid != cluster.worker_process("desk").pid, "another worker")
         assert client.submit(os.getpid).result(timeout=60) != before.pid
 
 
@@ -193,7 +223,7 @@ def test_revoked_node_exits_and_frees_name(cluster: MeshHarness):
 def test_drain_preserves_results(cluster: MeshHarness):
     cluster.start_nodes("desk", "rack")
     with cluster.dask_client() as client:
-        desk, rack = cluster.node("desk")["worker"], cluster.node("rack")["worker"]
+        desk, rack = cluster.worker_address("desk"), cluster.worker_address("rack")
         stored = client.submit(lambda: "only here", workers=[desk], allow_other_workers=True)
         stored.result(timeout=30)
         queued = client.map(lambda x: __import__("time").sleep(0.2) or x, range(20))
@@ -231,7 +261,7 @@ def test_limits_and_ports_persist(cluster: MeshHarness):
     wait_for(lambda: cluster.node("desk")["unschedulable_reasons"] == ["has left"], "the node to leave")
     assert cluster.stop("driver") == 0
     cluster.start_cli("driver", "up", "--home", str(cluster.home))
-    wait_for(lambda: cluster.api.status().scheduler, "the driver at the same ports")
+    wait_for(lambda: cluster.api.status(), "the driver at the same ports")
     cluster.start_cli("desk", "join", "--plain-logs", "--home", directory)
     cluster.wait_for_nodes("desk")
     info = cluster.node("desk")["info"]

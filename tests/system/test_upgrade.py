@@ -145,7 +145,7 @@ def test_install_upgrade_rollback_uninstall(cluster, tmp_path):
         result = run_cli("upgrade", "--home", str(cluster.home), timeout=240)
         assert result.returncode == 0, result.stdout + result.stderr
         assert cluster.node("desk")["info"]["computemesh"] == NEXT_VERSION
-        assert cluster.node("desk")["worker"], "the worker must be running after the upgrade"
+        assert cluster.is_schedulable("desk"), "the node must accept work after the upgrade"
         assert NEXT_VERSION in machine.mesh("--version")
         assert list(
             machine.directory.glob(f"installation/{NEXT_VERSION}-*/lib/*/site-packages/{EXTRA_PACKAGE}-1.0.dist-info")
