@@ -2,8 +2,8 @@
 
 CRIU (Checkpoint/Restore In Userspace) saves a running process to files. These processes take part:
 
-- The *agent* follows the scheduler's commands (`manager`). It relays signed dumps to other agents.
-- The *migration service* is a root daemon (`helper.daemon`). It forks a *helper* for each connection from an agent.
+- The *agent* routes each command to its cluster (`manager`), and relays signed dumps to other agents (`cluster`).
+- The *migration service* is a root daemon (`helper.daemon`). It forks a *helper* for each allocation of an agent.
 - The helper starts, dumps and restores task processes (`helper.server`).
 - Each *task process* runs in its own namespaces, called a *container*. It has a *name* such as ``m-0123abcd``.
 - The *fault handler* loads the memory of a restored process on demand (`postcopy.fault_handler`).

@@ -10,6 +10,7 @@ import asyncio
 import logging
 import os
 import shutil
+import socket
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import replace
@@ -116,12 +117,14 @@ class MigrationIntegration:
 
     @property
     def address(self) -> str:
-        """The ``host:port`` for incoming transfers, or an empty string while no worker on this node accepts any."""
-        clusters = self.manager.clusters
-        for allocation in self._allocations if self._resources.enabled.is_set() else ():
-            if allocation.cluster in clusters and clusters[allocation.cluster].registry.allocation is not None:
-                return format_address(allocation.supervisor.host, self.manager.port)
-        return ""
+        """The ``host:port`` for incoming transfers, or an empty string while the node accepts none.
+
+        A node without workers also has an address, so that schedulers request slots on it for migratable tasks.
+        """
+        if not self.available or not self._resources.enabled.is_set():
+            return ""
+        hosts = (allocation.supervisor.host for allocation in self._allocations if allocation.tree.running)
+        return format_address(next(hosts, socket.gethostname()), self.manager.port)
 
     def _attach(self, allocation: Allocation) -> None:
         # Unlike the cluster's ID, the name of the work directory is different for a retiring and a new allocation.

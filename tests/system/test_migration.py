@@ -131,7 +131,7 @@ def test_snapshot_restore_after_node_failure(lan: MeshHarness):
         first = placement["node"]
         stores = [lan.directory / name / "node" / "snapshots" for name in NODES]
         wait_for(
-            lambda: sum(bool(list(path.glob("m-*/*/*/index"))) for path in stores) == 2, "a snapshot and its replica"
+            lambda: sum(bool(list(path.glob("*/m-*/*/*/index"))) for path in stores) == 2, "a snapshot and its replica"
         )
         lan.hosts[first].unplug()
         wait_for(lambda: event_data(lan, "checkpoint-restored"), "the snapshot to be restored")
@@ -149,7 +149,7 @@ def test_snapshot_restore_after_node_failure(lan: MeshHarness):
     assert (lost["node"], lost["recovery"]) == (first, "resumed from a process snapshot")
     assert 0 < lost["time_lost"] < lost["seconds"] + 1
     assert succeeded["node"] != first
-    wait_for(lambda: not [path for store in stores for path in store.glob("*")], "the snapshots to be deleted")
+    wait_for(lambda: not [path for store in stores for path in store.glob("*/*")], "the snapshots to be deleted")
     lan.wait_for_nodes(first)
 
 

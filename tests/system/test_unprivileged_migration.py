@@ -131,7 +131,7 @@ def get_attempts(cluster: UnprivilegedMesh, key: str) -> list[dict[str, Any]]:
 def test_snapshot_restore(cluster: UnprivilegedMesh) -> None:
     with running_cell(cluster, "--checkpoint 2") as (key, output):
         stores = [cluster.host_path(name, f"/home/{USER}/{name}/node/snapshots") for name in NODES]
-        wait_for(lambda: all(list(store.glob("m-*/*/*/index")) for store in stores), "a snapshot and its replica")
+        wait_for(lambda: all(list(store.glob("*/m-*/*/*/index")) for store in stores), "a snapshot and its replica")
         first = get_attempts(cluster, key)[0]["node"]
         power_off(cluster, first)
         wait_for(lambda: cluster.events("checkpoint-restored"), "the snapshot to be restored")

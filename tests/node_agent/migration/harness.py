@@ -9,7 +9,7 @@ import random
 import sys
 import tempfile
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -21,12 +21,16 @@ from typing import Any
 import psutil
 import pytest
 
+from computemesh.environments.builder import PreparedEnvironment
+from computemesh.models.environment import EnvironmentSpec
 from computemesh.node_agent.executors.process.channel import FrameKind, pack, unpack
 from computemesh.node_agent.executors.process.migratable import MigratableProcess, MigratableProcessClient
 from computemesh.node_agent.migration import MigrationError, self_test
-from computemesh.node_agent.migration.container.mounts import INIT_COMMAND, ContainerConfig, configure_container
+from computemesh.node_agent.migration.cluster import ClusterMigrations
+from computemesh.node_agent.migration.container.mounts import ContainerConfig
+from computemesh.node_agent.migration.integration import configure_container, list_packages
 from computemesh.node_agent.migration.manager import MigrationManager
-from computemesh.node_agent.migration.registry import AgentHooks
+from computemesh.node_agent.migration.registry import AllocationHooks, NodeHooks, ProcessRegistry
 from computemesh.node_agent.migration.snapshots.store import SnapshotStore
 from computemesh.node_agent.platforms.processes import get_process_state
 from computemesh.protocol.agent import (
@@ -38,7 +42,7 @@ from computemesh.protocol.agent import (
 )
 from computemesh.protocol.base import Message
 from computemesh.protocol.worker import ProcessExited, ProcessStarted
-from computemesh.sandbox.layers import Layer, Sandbox, SandboxLimits, python_directories, sandbox_uid
+from computemesh.sandbox.layers import Layer, Sandbox, SandboxLimits, python_directories, select_free_uid
 from computemesh.security.allowlist import AllowlistUpdate
 from computemesh.security.certificates import Role
 from computemesh.testing import async_wait_for
@@ -46,6 +50,8 @@ from tests.node_agent.fake_driver import Authority
 from tests.node_agent.migration.workloads import STOP_FILE
 
 MB = 1 << 20
+CLUSTER, USER = "c-0001", "ada"
+OWN_ENVIRONMENT = PreparedEnvironment(sys.executable, (), False, EnvironmentSpec("3"))
 DISCONNECT = object()
 """Returned by a fault injector to drop the proxy's connections."""
 TRANSFER_IDS = (f"{number:016x}" for number in count(1))
@@ -53,11 +59,14 @@ TRANSFER_IDS = (f"{number:016x}" for number in count(1))
 
 @dataclass
 class Node:
-    """A migration manager and the messages that it has sent."""
+    """One cluster's allocation on a migration manager, and the messages that the manager has sent for it."""
 
     directory: Path
     authority: Authority
     name: str
+    cluster: str = CLUSTER
+    user: str = USER
+    environment: PreparedEnvironment = OWN_ENVIRONMENT
     driver_messages: list[Message] = field(default_factory=list)
     worker_messages: list[Message] = field(default_factory=list)
     container: ContainerConfig | None = None
@@ -67,38 +76,84 @@ class Node:
 
     async def open(self, *shared: Path, **overrides: Any) -> Node:
         """Start the manager. Tasks may write to `shared`, and `overrides` are fields of `ContainerConfig`."""
-        root, loop = self.directory / self.name, asyncio.get_running_loop()
-        identity = self.authority.identity(root / "node", Role.NODE, self.name, "127.0.0.1:1")
+        identity = self.authority.identity(self.directory / self.name / "node", Role.NODE, self.name, "127.0.0.1:1")
+        self._allocations: dict[str, Node] = {}
+        hooks = NodeHooks(
+            lambda status: self._allocations.get(getattr(status, "cluster", ""), self)._to_driver(status),
+            lambda: self.rate,
+        )
+        self.manager = MigrationManager(identity, hooks, random.Random(self.name))
+        self.manager.update_allowlist(AllowlistUpdate(valid=self.authority.issued))
+        self.authority.subscribers.append(self.manager.update_allowlist)
+        support = self_test.run(self._create_sandbox(shared))
+        await self.manager.start(lambda: support)
+        self.start_worker(*shared, **overrides)
+        return self
+
+    def add_allocation(self, cluster: str, user: str, environment: PreparedEnvironment = OWN_ENVIRONMENT) -> Node:
+        """Return an allocation of another cluster on the same manager."""
+        other = self._allocations[cluster] = Node(self.directory, self.authority, self.name, cluster, user, environment)
+        other.manager = self.manager
+        other.start_worker()
+        return other
+
+    def _create_sandbox(self, shared: tuple[Path, ...]) -> Sandbox:
+        work = self.directory / self.name / "work" / self.cluster
         limits = SandboxLimits(disk=1 << 30, memory=4 << 30, open_files=4096, processes=2048)
         is_root, writable = os.geteuid() == 0, tuple(map(str, shared))
-        user = sandbox_uid(root) if is_root else None
-        sandbox = Sandbox(Layer.BUBBLEWRAP, root / "work", limits, user, is_root, python_directories(), writable)
+        user = select_free_uid(str(work)) if is_root else None
+        sandbox = Sandbox(Layer.BUBBLEWRAP, work, limits, user, is_root, python_directories(), writable)
         sandbox.prepare()
-        support = self_test.run(sandbox)
-        self.container = replace(
-            configure_container(sandbox, root / "container", support.task_uid, os.environ, True, INIT_COMMAND),
-            **overrides,
+        return sandbox.with_readable(self.environment.readable)
+
+    def start_worker(self, *shared: Path, **overrides: Any) -> None:
+        """Attach the allocation to the manager, as an agent does before it starts a worker."""
+        loop, cache = asyncio.get_running_loop(), self.directory / self.name / "environments"
+        container = configure_container(
+            self._create_sandbox(shared),
+            self.environment,
+            cache,
+            self.private_directory,
+            {},
+            cluster=self.cluster,
+            user=self.user,
+            dedicated=True,
         )
-        agent = AgentHooks(
-            get_container=lambda: self.container,
-            get_host=lambda: "127.0.0.1",
-            send_to_driver=self._to_driver,
+        self.container = replace(container, **overrides)
+        self.migrations: ClusterMigrations = self.manager.add_cluster(self.cluster)
+        self.registry: ProcessRegistry = self.migrations.registry
+        self.registry.allocation = AllocationHooks(
+            container=self.container,
             send_to_worker=self._to_worker,
             track=lambda _pid: None,
             untrack=lambda _pid: None,
             apply_limits=lambda _pid: None,
             get_free_memory=lambda: 4 << 30,
-            get_rate_limit=lambda: self.rate,
+            list_packages=lambda: list_packages(self.environment),
         )
-        self.manager = MigrationManager(identity, agent, random.Random(self.name))
-        self.manager.update_allowlist(AllowlistUpdate(valid=self.authority.issued))
-        self.authority.subscribers.append(self.manager.update_allowlist)
         self.launcher = MigratableProcessClient(
             Path(self.container.tasks_directory),
-            lambda message: loop.call_soon_threadsafe(self.manager.handle_message, message) and None,
+            lambda message: loop.call_soon_threadsafe(self.migrations.handle_request, message) and None,
         )
-        await self.manager.start(lambda: support)
-        return self
+
+    @property
+    def private_directory(self) -> Path:
+        """The agent's directory for the allocation."""
+        return self.directory / self.name / "node" / "migration" / self.cluster
+
+    @property
+    def snapshots(self) -> Path:
+        """The directory of the cluster's snapshots."""
+        return self.directory / self.name / "node" / "snapshots" / self.cluster
+
+    @property
+    def address(self) -> str:
+        """The address for incoming transfers."""
+        return f"127.0.0.1:{self.manager.port}"
+
+    def command(self, kind: Any, **fields: Any) -> None:
+        """Pass a command from the cluster's scheduler to the manager."""
+        self.manager.handle_message(kind(cluster=self.cluster, **fields))
 
     def _to_driver(self, message: Message) -> bool:
         if self.driver_connected:
@@ -110,10 +165,10 @@ class Node:
         self.worker_messages.append(message)
         self.launcher.handle_message(message)
 
-    async def start_task(self, function: Any, *arguments: Any) -> MigratableProcess:
+    async def start_task(self, function: Any, *arguments: Any, path: Sequence[str] = ()) -> MigratableProcess:
         """Run `function` in a new process and wait until it has written to the file ``steps``."""
         task: MigratableProcess = await in_thread(self.launcher.start)
-        header = json.dumps({"path": sys.path, "reusable": False}).encode()
+        header = json.dumps({"path": path or sys.path, "reusable": False}).encode()
         task.send(FrameKind.RUN, [header, *pack((function, arguments))])
         steps = self.home(task.name) / "steps"
         await async_wait_for(lambda: steps.exists() and steps.stat().st_size, f"the first step of {task.name}")
@@ -126,7 +181,7 @@ class Node:
 
     def get_pid(self, name: str) -> int:
         """Return the PID of a container's init process."""
-        return self.manager.registry.processes[name].pid
+        return self.registry.processes[name].pid
 
     async def expect_phase(self, phase: str) -> MigrationStatus:
         """Wait for a status after ``started`` and assert that it has `phase`."""
@@ -144,7 +199,7 @@ class Node:
 
     async def wait_for_cleanup(self, name: str) -> None:
         """Wait until a process is unregistered and its directory is deleted."""
-        processes, directory = self.manager.registry.processes, self.home(name).parent
+        processes, directory = self.registry.processes, self.home(name).parent
         await async_wait_for(
             lambda: not directory.exists() and name not in processes, f"cleanup of {name} on {self.name}"
         )
@@ -227,9 +282,9 @@ def start_migration(source: Node, target: Node, name: str, proxy: str = "", post
     """Send the driver's commands for a migration, optionally through a proxy."""
     source.driver_messages.clear()
     target.driver_messages.clear()
-    target.manager.handle_message(PrepareMigration(transfer_id=name, name=name, source=source.name))
-    source.manager.handle_message(
-        StartMigration(transfer_id=name, name=name, destination=proxy or target.manager.address, post_copy=post_copy)
+    target.command(PrepareMigration, transfer_id=name, name=name, source=source.name)
+    source.command(
+        StartMigration, transfer_id=name, name=name, destination=proxy or target.address, post_copy=post_copy
     )
 
 
@@ -237,7 +292,7 @@ async def adopt(source: Node, target: Node, name: str) -> MigratableProcess:
     """Resume a task on the target, wait for its pages and discard the source's copy."""
     task: MigratableProcess = await in_thread(target.launcher.adopt, name)
     await async_wait_for(lambda: not target.last_status_data().get("post_copy"), f"all memory of {name}")
-    source.manager.handle_message(MigrationResolved(transfer_id=name, resume=False))
+    source.command(MigrationResolved, transfer_id=name, resume=False)
     return task
 
 
@@ -249,7 +304,7 @@ async def in_thread(function: Any, *arguments: Any) -> Any:
 
 def helper_process(node: Node) -> psutil.Process:
     """Return a node's migration helper, starting it if necessary."""
-    helper = node.manager.registry.get_helper()
+    helper = node.registry.get_helper()
     helper.is_alive("m-00000000")  # The process ID arrives before the first response.
     return psutil.Process(helper.pid)
 
@@ -311,10 +366,8 @@ async def wait_for_status(node: Node, transfer_id: str, *phases: str) -> Migrati
 async def take_snapshot(source: Node, target: Node, name: str) -> tuple[str, dict[str, Any]]:
     """Take and replicate a snapshot. Return its ID and statistics."""
     transfer_id = next(TRANSFER_IDS)
-    target.manager.handle_message(
-        PrepareMigration(transfer_id=transfer_id, name=name, source=source.name, snapshot_only=True)
-    )
-    source.manager.handle_message(TakeSnapshot(transfer_id=transfer_id, name=name, destination=target.manager.address))
+    target.command(PrepareMigration, transfer_id=transfer_id, name=name, source=source.name, snapshot_only=True)
+    source.command(TakeSnapshot, transfer_id=transfer_id, name=name, destination=target.address)
     status = await wait_for_status(source, transfer_id, "saved", "failed")
     assert status.phase == "saved", status
     await wait_for_status(target, transfer_id, "replicated")
@@ -325,17 +378,17 @@ async def interrupt_snapshot(node: Node, name: str) -> tuple[str, str]:
     """Suspend the node during a snapshot. Return the snapshot's final phase and the process state."""
     for _ in range(10):
         transfer_id = next(TRANSFER_IDS)
-        node.manager.handle_message(TakeSnapshot(transfer_id=transfer_id, name=name, destination=""))
+        node.command(TakeSnapshot, transfer_id=transfer_id, name=name, destination="")
         # On a busy machine, the snapshot may finish before the suspension is observed.
         statuses = partial(get_statuses, node, transfer_id)
         await async_wait_for(
             lambda statuses=statuses: get_process_state(node.get_pid(name)) in "Tt" or statuses(),
             "the dump",
         )
-        node.manager.suspend()
+        node.migrations.suspend()
         status = await wait_for_status(node, transfer_id, "saved", "failed")
         state = get_process_state(node.get_pid(name))
-        node.manager.resume()
+        node.migrations.resume()
         if status.phase == "failed":
             break
     return status.phase, state
@@ -344,16 +397,14 @@ async def interrupt_snapshot(node: Node, name: str) -> tuple[str, str]:
 async def restore_snapshot(node: Node, name: str, snapshot_ids: tuple[str, ...]) -> MigrationStatus:
     """Restore a task on the node that stores its snapshots, and return the final status."""
     transfer_id = next(TRANSFER_IDS)
-    node.manager.handle_message(PrepareMigration(transfer_id=transfer_id, name=name, source=node.name))
-    node.manager.handle_message(
-        StartMigration(transfer_id=transfer_id, name=name, destination=node.manager.address, snapshots=snapshot_ids)
-    )
+    node.command(PrepareMigration, transfer_id=transfer_id, name=name, source=node.name)
+    node.command(StartMigration, transfer_id=transfer_id, name=name, destination=node.address, snapshots=snapshot_ids)
     return await wait_for_status(node, transfer_id, "arrived", "failed")
 
 
 def list_stores(node: Node, name: str) -> list[SnapshotStore]:
     """Return a node's snapshot stores for a process."""
-    return [SnapshotStore(path) for path in (node.directory / node.name / "node" / "snapshots" / name).iterdir()]
+    return [SnapshotStore(path) for path in (node.snapshots / name).iterdir()]
 
 
 def get_store(node: Node, name: str) -> SnapshotStore:

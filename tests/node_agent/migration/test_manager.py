@@ -24,7 +24,7 @@ import pytest_asyncio
 
 from computemesh.node_agent.executors.process.channel import FrameKind, unpack
 from computemesh.node_agent.migration import self_test
-from computemesh.node_agent.migration.container import mounts
+from computemesh.node_agent.migration.container import environment, mounts
 from computemesh.node_agent.migration.container.mounts import kill_orphans
 from computemesh.node_agent.migration.helper.protocol import Operation
 from computemesh.node_agent.platforms.linux.namespaces import mount
@@ -150,7 +150,7 @@ def fill(disk: Path) -> None:
 
 def kill_at(node: Node, operation: str, patch: pytest.MonkeyPatch) -> None:
     """Kill a node's helper right after the agent has requested `operation`."""
-    helper, channel = helper_process(node), node.manager.registry.get_helper()._channel
+    helper, channel = helper_process(node), node.registry.get_helper()._channel
     start_request = channel._start_request
 
     @contextmanager
@@ -174,11 +174,11 @@ async def test_failure_resumes_on_source(nodes: Pair, fault: str, monkeypatch: p
         "target killed": kill_helper(target),
     }
     kill_at(target, fault, monkeypatch)
-    async with faulty_proxy(target.manager.address, 20 * MB, injectors.get(fault, lambda: None)) as proxy:
-        target.manager.registry.suspended = fault == "node in use"
+    async with faulty_proxy(target.address, 20 * MB, injectors.get(fault, lambda: None)) as proxy:
+        target.registry.suspended = fault == "node in use"
         start_migration(source, target, task.name, proxy)
         status = await source.expect_phase("failed")
-    target.manager.registry.suspended = False
+    target.registry.suspended = False
     (disk / "full").unlink(missing_ok=True)
     assert FAULTS[fault] in status.text
     assert_intact(await source.result(task))
@@ -193,7 +193,7 @@ async def test_driver_loss_resumes_on_source(nodes: Pair) -> None:
     def driver_dies() -> None:
         source.driver_connected = target.driver_connected = False
 
-    async with faulty_proxy(target.manager.address, 20 * MB, driver_dies) as proxy:
+    async with faulty_proxy(target.address, 20 * MB, driver_dies) as proxy:
         start_migration(source, target, task.name, proxy)
         await async_wait_for(lambda: not source.driver_connected, "the driver to disconnect")
         await target.wait_for_cleanup(task.name)
@@ -208,7 +208,7 @@ async def test_source_dies_before_handoff(nodes: Pair, moment: str, monkeypatch:
     source, target = nodes
     task = await source.start_task(count_steps, 40)
     kill_at(source, moment, monkeypatch)
-    async with faulty_proxy(target.manager.address, 20 * MB, kill_helper(source)) as proxy:
+    async with faulty_proxy(target.address, 20 * MB, kill_helper(source)) as proxy:
         start_migration(source, target, task.name, proxy)
         with pytest.raises(EOFError):  # A worker would restart the task.
             await in_thread(lambda: [task.read() for _ in iter(int, 1)])
@@ -233,12 +233,12 @@ async def test_only_scheduler_resumes_after_handoff(nodes: Pair) -> None:
     await target.expect_phase("arrived")
     copies = [node.get_pid(task.name) for node in nodes]
     for node in nodes:
-        node.manager.suspend()
-        node.manager.resume()
+        node.migrations.suspend()
+        node.migrations.resume()
     assert [get_process_state(copy) for copy in copies] == ["T", "T"]
     # The scheduler gives up on the target before the task is adopted.
-    target.manager.handle_message(MigrationResolved(transfer_id=task.name, resume=False))
-    source.manager.handle_message(MigrationResolved(transfer_id=task.name, resume=True))
+    target.command(MigrationResolved, transfer_id=task.name, resume=False)
+    source.command(MigrationResolved, transfer_id=task.name, resume=True)
     assert_intact(await source.result(task))
     await target.wait_for_cleanup(task.name)
 
@@ -246,12 +246,12 @@ async def test_only_scheduler_resumes_after_handoff(nodes: Pair) -> None:
 async def test_suspended_task_migrates(nodes: Pair) -> None:
     source, target = nodes
     task = await source.start_task(count_steps)
-    source.manager.suspend()
+    source.migrations.suspend()
     await async_wait_for(lambda: get_process_state(source.get_pid(task.name)) == "T", "the suspension")
     start_migration(source, target, task.name)
     await target.expect_phase("arrived")
     assert_intact(await target.result(await adopt(source, target, task.name)))
-    source.manager.resume()
+    source.migrations.resume()
 
 
 def count_while_connected(port: int) -> dict[str, Any]:
@@ -271,11 +271,9 @@ async def test_blocker_is_reported(nodes: Pair) -> None:
 async def test_unannounced_process_is_rejected(nodes: Pair) -> None:
     source, target = nodes
     task = await source.start_task(count_steps)
-    target.manager.handle_message(PrepareMigration(transfer_id=task.name, name=task.name, source="other-node"))
+    target.command(PrepareMigration, transfer_id=task.name, name=task.name, source="other-node")
     source.driver_messages.clear()
-    source.manager.handle_message(
-        StartMigration(transfer_id=task.name, name=task.name, destination=target.manager.address)
-    )
+    source.command(StartMigration, transfer_id=task.name, name=task.name, destination=target.address)
     assert f"announced {task.name} from other-node" in (await source.expect_phase("failed")).text
     assert_intact(await source.result(task))
 
@@ -352,17 +350,20 @@ async def test_killed_criu_does_not_blame_task(nodes: Pair) -> None:
 
 
 async def test_venv_is_relocated(nodes: Pair, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert mounts.to_container_path(sys.executable) == sys.executable, "a venv in a source tree is not relocated"
-    monkeypatch.setattr(mounts, "can_relocate_venv", lambda: True)
-    assert mounts.to_container_path(f"{sys.prefix}/bin/python") == f"{mounts.VENV_MOUNT}/bin/python"
+    assert environment.describe_own_environment().python == sys.executable, "a venv in a source tree is not relocated"
+    monkeypatch.setattr(environment, "can_relocate_venv", lambda: True)
+    own = environment.describe_own_environment()
+    assert own.python == f"{environment.VENV_MOUNT}/bin/{Path(sys.executable).name}"
     container = nodes[0].container
     assert container is not None
     limits = SandboxLimits(disk=1 << 30, memory=1 << 30, open_files=4096, processes=2048)
     sandbox = Sandbox(Layer.BUBBLEWRAP, tmp_path, limits, container.worker_gid, True, (sys.prefix, sys.base_prefix))
-    binds = {bind.target: bind.source for bind in mounts.list_sandbox_binds(sandbox)}
-    assert binds[mounts.VENV_MOUNT] == sys.prefix
+    binds = {bind.target: bind.source for bind in mounts.list_sandbox_binds(sandbox, own.relocations)}
+    assert binds[environment.VENV_MOUNT] == sys.prefix
     assert sys.prefix not in binds
-    assert (await in_thread(self_test.run, sandbox, True)).task_uid == container.uid
+    assert (await in_thread(self_test.run, sandbox, True)).task_uid == mounts.derive_task_uid(
+        mounts.DEFAULT_TASK_UID, ""
+    )
 
 
 async def test_kill_orphans(nodes: Pair) -> None:

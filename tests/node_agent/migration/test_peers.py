@@ -21,9 +21,7 @@ async def nodes(tmp_path):
     """A listening manager, and the identity of another node on its allowlist."""
     authority = Authority()
     own, other = (authority.identity(tmp_path / name, Role.NODE, name, "") for name in ("desk", "rack"))
-    manager = MigrationManager(
-        own, Mock(get_host=lambda: "127.0.0.1", get_rate_limit=lambda: float("inf")), random.Random(0)
-    )
+    manager = MigrationManager(own, Mock(get_rate_limit=lambda: float("inf")), random.Random(0))
     await manager.start(Mock)
     manager.update_allowlist(AllowlistUpdate(valid=authority.issued))
     yield manager, other
@@ -45,7 +43,8 @@ async def connect_to(manager, identity):
 async def test_unlisted_source_refused(nodes):
     manager, other = nodes
     manager.update_allowlist(AllowlistUpdate(valid={"another digest": "rack"}))
-    with closing(await asyncio.to_thread(RecordStream.connect, manager.address, other.client_context(()))) as stream:
+    address = f"127.0.0.1:{manager.port}"
+    with closing(await asyncio.to_thread(RecordStream.connect, address, other.client_context(()))) as stream:
         stream.send_message(name="invalid")
         with pytest.raises(MigrationError, match="not on the driver's allowlist"):
             await asyncio.to_thread(stream.receive_message)

@@ -54,7 +54,7 @@ async def test_handler_death_kills_process(nodes: Pair) -> None:
     (handler,) = list_page_processes(target)
     handler.kill()
     await target.wait_for_cleanup(task.name)
-    source.manager.handle_message(MigrationResolved(transfer_id=task.name, resume=True))
+    source.command(MigrationResolved, transfer_id=task.name, resume=True)
     assert_intact(await source.result(task))
 
 
@@ -94,7 +94,7 @@ async def test_task_runs_before_pages_arrive(nodes: Pair) -> None:
     assert (await target.expect_phase("arrived")).data["post_copy"] is False
     original = source.get_pid(task.name)
     await async_wait_for(lambda: get_process_state(original) == "T", "CRIU to detach")
-    source.manager.handle_message(MigrationResolved(transfer_id=task.name, resume=False))
+    source.command(MigrationResolved, transfer_id=task.name, resume=False)
     assert_intact(await target.result(after))
     await source.wait_for_cleanup(task.name)
 
@@ -166,7 +166,7 @@ async def test_remap_during_post_copy(nodes: Pair) -> None:
     finally:
         source.rate = inf
     await async_wait_for(lambda: not target.last_status_data().get("post_copy"), "all pages")
-    source.manager.handle_message(MigrationResolved(transfer_id=task.name, resume=False))
+    source.command(MigrationResolved, transfer_id=task.name, resume=False)
     results = await target.result(after)
     assert all(results.values()), results
 
@@ -178,7 +178,7 @@ async def test_page_loss_resumes_on_source(nodes: Pair, fault: str) -> None:
     source.rate = 8 * 100 * MB
     disconnect = asyncio.Event()
     try:
-        async with faulty_proxy(target.manager.address, disconnect=disconnect) as proxy:
+        async with faulty_proxy(target.address, disconnect=disconnect) as proxy:
             await start_post_copy(source, target, task.name, proxy)
             if fault == "target killed":
                 kill_helper(target)()
@@ -193,8 +193,8 @@ async def test_page_loss_resumes_on_source(nodes: Pair, fault: str) -> None:
     assert exits[-1].text, "the exit must not count as a task failure"
     pid = source.get_pid(task.name)
     await async_wait_for(lambda: get_process_state(pid) in "Tt", "the source's copy to be suspended")
-    source.manager.handle_message(MigrationResolved(transfer_id=task.name, resume=True))
-    original = source.manager.registry.processes[task.name]
+    source.command(MigrationResolved, transfer_id=task.name, resume=True)
+    original = source.registry.processes[task.name]
     await async_wait_for(
         lambda: not original.transfer_id and get_process_state(pid) not in "Tt", "the source to resume"
     )
@@ -219,5 +219,5 @@ async def test_source_loss_aborts_restore(nodes: Pair, monkeypatch: pytest.Monke
     await target.wait_for_cleanup(task.name)
     after = helper_process(target).children(recursive=True)
     assert after == before
-    source.manager.handle_message(MigrationResolved(transfer_id=task.name, resume=True))
+    source.command(MigrationResolved, transfer_id=task.name, resume=True)
     assert_intact(await source.result(task))

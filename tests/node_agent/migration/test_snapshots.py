@@ -163,10 +163,8 @@ async def test_restores_newest_intact_snapshot(nodes: tuple[Node, Node]) -> None
     assert intact
     assert reached + 20 < count < between + 2000
     for node in nodes:
-        node.manager.handle_message(PruneSnapshots(name=name, keep=()))
-        await async_wait_for(
-            lambda node=node: not (node.directory / node.name / "node" / "snapshots" / name).exists(), "pruning"
-        )
+        node.command(PruneSnapshots, name=name, keep=())
+        await async_wait_for(lambda node=node: not (node.snapshots / name).exists(), "pruning")
 
 
 @pytest.mark.asyncio(loop_scope="module")
@@ -176,7 +174,7 @@ async def test_task_survives_exceeded_quota(nodes: tuple[Node, Node]) -> None:
     task = await source.start_task(mutate_memory, 20)
     transfer_id = next(TRANSFER_IDS)
     with dask.config.set({"computemesh.checkpoints.snapshot-quota": "10 MB"}):
-        source.manager.handle_message(TakeSnapshot(transfer_id=transfer_id, name=task.name, destination=""))
+        source.command(TakeSnapshot, transfer_id=transfer_id, name=task.name, destination="")
         assert "not enough space" in (await wait_for_status(source, transfer_id, "saved", "failed")).text
     assert (await source.result(task))[1]
     assert (await restore_snapshot(target, task.name, (transfer_id,))).phase == "failed"

@@ -17,7 +17,7 @@ from typing import Any, cast
 import pytest
 
 from computemesh.node_agent.migration import MigrationError
-from computemesh.node_agent.migration.container.mounts import DEFAULT_TASK_UID
+from computemesh.node_agent.migration.container.mounts import DEFAULT_TASK_UID, derive_task_uid
 from computemesh.node_agent.migration.helper import access, install
 from computemesh.node_agent.migration.helper.access import (
     MAX_CONNECTIONS_PER_USER,
@@ -39,11 +39,13 @@ from computemesh.node_agent.migration.transfer.relay import HELPER_PEER
 from computemesh.node_agent.migration.transfer.stream import RecordStream
 from computemesh.testing.migration_service import private_migration_service
 from tests.node_agent import hostile
+from tests.node_agent.migration import harness
 from tests.node_agent.migration.test_compatibility import connected_streams
 from tests.node_agent.migration.unprivileged_host import TIMEOUT, start_host
 
 USER, OTHER_USER = 54321, 54322
 RunAs = Callable[..., Any]
+TASK_UID = derive_task_uid(DEFAULT_TASK_UID, harness.USER)
 SIGNATURE_ERROR = "the snapshot was modified or signed with a different migration key"
 
 
@@ -69,7 +71,7 @@ def test_migration(as_user: RunAs) -> None:
     result = as_user(USER, "migrate")
     assert result["intact"]
     assert result["steps"] > 1
-    assert result["user"] == DEFAULT_TASK_UID
+    assert result["user"] == TASK_UID
     assert "lost the connection" in result["failed"]
     assert result["leftovers"] == []
     attacks = result["attacks"]
@@ -107,7 +109,7 @@ def test_no_privilege_escalation(as_user: RunAs) -> None:
     refused = as_user(USER, "escalate")
     for scenario, reason in {
         "agent directory": "invalid agent directory name '..'",
-        "user": str(DEFAULT_TASK_UID),
+        "user": str(TASK_UID),
         "task name": "invalid process name",
         "symlink": "Permission denied",
         "disk": "-9 above 8 MB: True",
@@ -174,7 +176,7 @@ def test_caller_and_mount_target_rules() -> None:
     assert "not enabled" in rejection_reason(1001, {1000}, False, 0)
     assert "not enabled" in rejection_reason(0, {1000}, False, 0)
     assert "sandboxed" in rejection_reason(1000, {1000}, True, 0)
-    assert "16 agents" in rejection_reason(1000, {1000}, False, MAX_CONNECTIONS_PER_USER)
+    assert "64 connections" in rejection_reason(1000, {1000}, False, MAX_CONNECTIONS_PER_USER)
     assert [path for path in ("/home/ada/env", "/srv/data", "/worker") if not is_allowed_target(path)] == []
     forbidden = (
         "/",
@@ -200,6 +202,15 @@ def test_has_submounts() -> None:
     assert [path for path in ("/home/ada", "/home/ada b/disk", "/srv") if has_submounts(path, table)] == []
 
 
+def test_task_uid_ranges_do_not_overlap() -> None:
+    users = [f"user{number}" for number in range(100)]
+    ranges = [sorted({derive_task_uid(base, user) for user in users}) for base in install.TASK_UIDS]
+    assert {len(uids) for uids in ranges} == {100}
+    everyone = [uid for uids in ranges for uid in uids]
+    assert everyone == sorted(everyone)
+    assert everyone[-1] < 0x7FFE0000
+
+
 def test_task_uids_are_distinct() -> None:
     task_uids = install.assign_task_uids({1000: DEFAULT_TASK_UID}, [1001, 1000, 1002])
     assert task_uids == {1000: DEFAULT_TASK_UID, 1001: DEFAULT_TASK_UID + 1, 1002: DEFAULT_TASK_UID + 2}
@@ -207,14 +218,16 @@ def test_task_uids_are_distinct() -> None:
         install.assign_task_uids(task_uids, range(2000, 2020))
 
 
-@pytest.mark.parametrize("tampering", ["", "data", "name", "key", "no signature"])
+@pytest.mark.parametrize("tampering", ["", "data", "name", "key", "cluster", "no signature"])
 def test_transfer_signature(tmp_path: Path, tampering: str) -> None:
     images, directory = tmp_path / "images", tmp_path / "directory"
     images.mkdir()
     directory.mkdir()
     secret, other = "ab" * 32, "cd" * 32
     with connected_streams(tmp_path) as (sender, receiver):
-        signer = SignedStream(sender, derive_transfer_key(other if tampering == "key" else secret, "01", "m-00000001"))
+        cluster = "c-2" if tampering == "cluster" else "c-1"
+        key = derive_transfer_key(other if tampering == "key" else secret, "01", cluster, "m-00000001")
+        signer = SignedStream(sender, key)
 
         def send() -> None:
             signer.send(archive.IMAGE_CHUNK, b"core-1.img", 0, b"memory")
@@ -228,7 +241,7 @@ def test_transfer_signature(tmp_path: Path, tampering: str) -> None:
         thread = threading.Thread(target=send)
         thread.start()
         images_fd = os.open(images, os.O_RDONLY)
-        verifier = SignedStream(receiver, derive_transfer_key(secret, "01", "m-00000001"))
+        verifier = SignedStream(receiver, derive_transfer_key(secret, "01", "c-1", "m-00000001"))
         if tampering:
             with pytest.raises(MigrationError, match="invalid transfer signature"):
                 archive.receive(verifier, images_fd, directory, 1 << 20)
@@ -241,7 +254,7 @@ def test_transfer_signature(tmp_path: Path, tampering: str) -> None:
 
 @pytest.mark.parametrize("tampering", ["", "altered", "omitted", "repeated", "reflected", "other stream"])
 def test_post_copy_signature_chain(tampering: str) -> None:
-    key, buffer = derive_transfer_key("ab" * 32, "01", "m-00000001"), memoryview(bytearray(64))
+    key, buffer = derive_transfer_key("ab" * 32, "01", "c-1", "m-00000001"), memoryview(bytearray(64))
     source, near, far, target = (RecordStream(end, HELPER_PEER) for _ in range(2) for end in socket.socketpair())
     source_stream, target_stream = SignedStream(source, key), SignedStream(target, key)
     if tampering == "other stream":
@@ -265,10 +278,10 @@ def test_post_copy_signature_chain(tampering: str) -> None:
         stream.close()
 
 
-@pytest.mark.parametrize("other", ["", "image", "process", "key", "order", "signature", "no signature"])
+@pytest.mark.parametrize("other", ["", "image", "cluster", "process", "key", "order", "signature", "no signature"])
 def test_replay_verifies_stored_signature(other: str) -> None:
     secret, image, task_name = "ab" * 32, "0" * 16, "m-00000001"
-    signature = RecordHmac(derive_snapshot_key(secret, image, task_name))
+    signature = RecordHmac(derive_snapshot_key(secret, image, "c-1", task_name))
     records = [(archive.IMAGE_CHUNK, name, 0, b"memory") for name in (b"pages-1.img", b"core-1.img")]
     for record in records:
         signature.update(*record)
@@ -280,6 +293,7 @@ def test_replay_verifies_stored_signature(other: str) -> None:
     key = derive_snapshot_key(
         "cd" * 32 if other == "key" else secret,
         "1" * 16 if other == "image" else image,
+        "c-2" if other == "cluster" else "c-1",
         "m-00000002" if other == "process" else task_name,
     )
     sent = []

@@ -105,10 +105,10 @@ async def migrate(home: Path) -> dict[str, Any]:
     task = await start_task(first_node, compute_and_attack, str(home))
     # Without post-copy, the transfer is large enough to interrupt.
     dask.config.set({"computemesh.agent.post-copy": False})
-    first_node.manager.suspend()
+    first_node.migrations.suspend()
     await async_wait_for(lambda: get_process_state(first_node.get_pid(task.name)) == "T", "the task to be suspended")
-    first_node.manager.resume()
-    async with faulty_proxy(second_node.manager.address, 20 << 20, lambda: DISCONNECT) as address:
+    first_node.migrations.resume()
+    async with faulty_proxy(second_node.address, 20 << 20, lambda: DISCONNECT) as address:
         start_migration(first_node, second_node, task.name, address)
         failed = await first_node.expect_phase("failed")
     await async_wait_for(lambda: get_process_state(first_node.get_pid(task.name)) != "T", "the task to resume")
@@ -138,13 +138,13 @@ async def migrate_post_copy(home: Path) -> dict[str, Any]:
     authority, original_relay, exit_reasons = Authority(), protocol.relay_pages, {}
     first_node, second_node = [await Node(home, authority, name).open(SHARED) for name in ("source", "target")]
     task = await start_task(first_node, compute, 100)
-    name, remaining = task.name, first_node.manager.registry.processes[task.name]
+    name, remaining = task.name, first_node.registry.processes[task.name]
     protocol.relay_pages = lambda stream, pages: original_relay(stream, TamperingStream(pages._socket, HELPER_PEER))
     start_migration(first_node, second_node, name, post_copy=True)
     await second_node.expect_phase("failed")
     await second_node.wait_for_cleanup(name)
     exit_reasons["altered"] = last_exit_reason(second_node)
-    first_node.manager.handle_message(MigrationResolved(transfer_id=name, resume=True))
+    first_node.command(MigrationResolved, transfer_id=name, resume=True)
     await async_wait_for(
         lambda: not remaining.transfer_id and get_process_state(remaining.pid) not in "Tt", "the source to resume"
     )
@@ -156,7 +156,7 @@ async def migrate_post_copy(home: Path) -> dict[str, Any]:
     first_node.rate = 8 * 50 * MB
     start_migration(first_node, second_node, task.name, post_copy=True)
     await second_node.expect_phase("arrived")
-    await first_node.manager.kill_all()
+    await first_node.migrations.kill_all()
     await second_node.wait_for_cleanup(task.name)
     exit_reasons["source gone"] = last_exit_reason(second_node)
     for node in (first_node, second_node):
@@ -211,7 +211,7 @@ async def snapshot_and_restore(home: Path) -> dict[str, Any]:
     owner = await interrupt_snapshot(first_node, name)
     first, full = await take_snapshot(first_node, second_node, name)
     second, incremental = await take_snapshot(first_node, second_node, name)
-    await first_node.manager.kill_all()
+    await first_node.migrations.kill_all()
     store, reasons = get_store(second_node, name), {}
     for change in (altered, renamed, forged):
         outcome = await restore_snapshot(second_node, name, (change(store, second, next(TRANSFER_IDS)),))
@@ -246,7 +246,7 @@ async def migrate_mixed(home: Path) -> dict[str, Any]:
     authority, tasks = Authority(), settings.agent_tasks_directory(str(home))
     first_node = await Node(home, authority, "privileged").open(SHARED)
     second_node = await Node(home, authority, "unprivileged").open(SHARED, tasks_directory=tasks)
-    second_node.manager.registry.privileged = False
+    second_node.registry.privileged = False
     task = await start_task(first_node, compute)
     name = task.name
     root_snapshot, _ = await take_snapshot(first_node, second_node, name)
@@ -255,11 +255,11 @@ async def migrate_mixed(home: Path) -> dict[str, Any]:
         await target.expect_phase("arrived")
         task = await in_thread(target.launcher.adopt, name)
         await async_wait_for(lambda target=target: not target.driver_messages[-1].data["post_copy"], "all pages")
-        source.manager.handle_message(MigrationResolved(transfer_id=name, resume=False))
+        source.command(MigrationResolved, transfer_id=name, resume=False)
         await source.wait_for_cleanup(name)
     user_snapshot, _ = await take_snapshot(second_node, first_node, name)
     process = second_node.get_pid(name)
-    os.kill(second_node.manager.registry.get_helper().pid, signal.SIGKILL)
+    os.kill(second_node.registry.get_helper().pid, signal.SIGKILL)
     await async_wait_for(lambda: get_process_state(process) in "ZX", "the orphaned task to exit")
     await in_thread(task.exited.wait)
     store = next(item for item in list_stores(first_node, name) if user_snapshot in item.list_snapshots())
