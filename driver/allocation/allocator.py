@@ -8,7 +8,7 @@ from types import MappingProxyType
 
 from computemesh.driver.allocation.fair_share import FairShare
 from computemesh.driver.allocation.ledger import UNLIMITED, Cluster, Ledger
-from computemesh.driver.allocation.model import Assignment, ClusterClaim, NodeOffer
+from computemesh.driver.allocation.model import Assignment, ClusterClaim, NodeOffer, Resources
 from computemesh.driver.allocation.node_sets import iterate
 from computemesh.driver.allocation.quotas import Quotas
 from computemesh.driver.allocation.waiting import explain_waiting
@@ -27,6 +27,7 @@ def allocate(
     clusters: Sequence[ClusterClaim],
     quotas: Quotas,
     usage: Mapping[str, float] = MappingProxyType({}),
+    previous: Assignment | None = None,
 ) -> Assignment:
     """Divide the nodes' slots between clusters.
 
@@ -45,6 +46,9 @@ def allocate(
     usage
         Each user's recent slot-seconds. A slot that cannot be divided goes to the user with the least usage per
         weight. Such slots rotate only if the caller repeats the call as the usage grows.
+    previous
+        The result of the last round. Without it, the allocator infers from the held slots which clusters hold memory
+        and GPUs, and can move slots needlessly if tasks of several sizes compete.
 
     Returns
     -------
@@ -60,7 +64,7 @@ def allocate(
     {'ann': {'desk': 2}, 'bob': {'desk': 2}}
     """
     ledger = Ledger(nodes, clusters, quotas, usage)
-    FairShare(ledger).run()
+    FairShare(ledger).run(previous.tasks if previous else {})
     waiting = explain_waiting(ledger)
     workers = {cluster: _list_workers(cluster) for cluster in ledger.clusters}
     needed = _add_warm_workers(ledger, workers)
@@ -70,7 +74,17 @@ def allocate(
         {cluster.id: {names[node]: slots[node] for node in sorted(slots)} for cluster, slots in workers.items()},
         {cluster.id: frozenset(names[node] for node in kept) for cluster, kept in needed.items()},
         waiting,
+        _list_tasks(ledger, names),
     )
+
+
+def _list_tasks(ledger: Ledger, names: list[str]) -> dict[str, dict[Resources, dict[str, int]]]:
+    tasks: dict[str, dict[Resources, dict[str, int]]] = {cluster.id: {} for cluster in ledger.clusters}
+    for name, grants in zip(names, ledger.grants, strict=True):
+        for group, count in grants.items():
+            by_node = tasks[group.cluster.id].setdefault(group.size, {})
+            by_node[name] = by_node.get(name, 0) + count
+    return tasks
 
 
 def _list_workers(cluster: Cluster) -> dict[int, int]:

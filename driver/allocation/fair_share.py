@@ -2,16 +2,18 @@
 
 A user's *share* is the largest fraction of the mesh's slots, memory or GPUs that their tasks hold, divided by their
 weight (Ghodsi et al., "Dominant Resource Fairness", NSDI 2011). The user with the smallest share is served next.
+GPUs count only between two tasks that both request them. Otherwise GPUs would stay idle to free slots for CPU tasks.
 """
 
 from __future__ import annotations
 
 import heapq
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from itertools import islice
 from operator import attrgetter
 
-from computemesh.driver.allocation.ledger import Cluster, Group, Ledger, User, count_fitting
+from computemesh.driver.allocation.ledger import UNLIMITED, Group, Ledger, User, count_fitting
+from computemesh.driver.allocation.model import Resources
 from computemesh.driver.allocation.node_sets import NodeSet, iterate
 
 HYSTERESIS_FRACTION = 0.1
@@ -21,8 +23,10 @@ MAX_PASSES = 8
 SEARCH_BUDGET = 8000
 """Number of unsuitable nodes that a round examines. Each user has an equal part, and cannot exhaust another's."""
 _MIN_SEARCH_BUDGET = 16
+_NODES_PER_TURN = 16
+_SHARE_UNITS = 1e14
 
-Rank = tuple[int, float, float]
+Rank = tuple[int, int, float]
 """The order in which tasks of different users deserve resources. The lowest rank comes first."""
 
 
@@ -41,29 +45,43 @@ class FairShare:
         usage = sum(user.usage for user in self._users)
         self._usage_scale = min(1.0, demand / ledger.totals[0]) / usage if usage and demand else 0.0
         """Converts slot-seconds to an average fraction of the mesh."""
+        self._level = _compute_level(self._users, ledger.totals[0])
+        """The slots per weight of users with enough demand, if all could use all nodes. It only sets step sizes."""
 
-    def run(self) -> None:
-        """Keep the current grants that serve demand, then improve on them until no user can gain."""
-        for cluster in sorted(self._ledger.clusters, key=attrgetter("priority"), reverse=True):
-            self._keep(cluster)
+    def run(self, previous: Mapping[str, Mapping[Resources, Mapping[str, int]]]) -> None:
+        """Keep the current grants that serve demand, then improve on them until no user can gain.
+
+        `previous` is `Assignment.tasks` of the last round. It shows which clusters hold a node's memory and GPUs.
+        """
+        clusters = sorted(self._ledger.clusters, key=attrgetter("priority"), reverse=True)
+        positions = self._ledger.index.positions
+        for cluster in clusters:
+            for group in cluster.groups:
+                tasks = previous.get(cluster.id, {}).get(group.size, {})
+                self._keep(group, {positions[name]: count for name, count in tasks.items() if name in positions})
+        for cluster in clusters:
+            for group in cluster.groups:
+                self._keep(group, cluster.held)
         for _ in range(MAX_PASSES):
             if not self._run_pass():
                 break
 
-    def _keep(self, cluster: Cluster) -> None:
-        ledger = self._ledger
-        for group in cluster.groups:
-            nodes = list(iterate(group.eligible & cluster.existing))
-            nodes.sort(key=cluster.held.__getitem__, reverse=True)
-            # Demand that suffices for all held slots needs no separate pass for the busy ones.
-            saturated = group.pending >= sum(cluster.held.values()) and cluster.user.quota.max_slots is None
-            for limits in (cluster.held,) if saturated else (cluster.busy, cluster.held):
-                for node in nodes:
-                    if not group.pending:
-                        break
-                    tasks = (limits[node] - cluster.granted.get(node, 0)) // group.size[0]
-                    if tasks > 0 and (tasks := min(tasks, ledger.count_room(group, node))):
-                        ledger.grant(group, node, tasks)
+    def _keep(self, group: Group, limits: Mapping[int, int]) -> None:
+        """Grant held slots again, to at most `limits[node]` tasks on each node. Busy slots come first."""
+        ledger, cluster = self._ledger, group.cluster
+        held, granted, bits = cluster.held, cluster.granted, ledger.index.bits
+        if not group.pending:
+            return
+        nodes = [node for node in limits if held.get(node, 0) > granted.get(node, 0) and group.eligible & bits[node]]
+        nodes.sort(key=lambda node: (-held[node], node))
+        left = {node: limits[node] for node in nodes}
+        keeps_all = group.pending >= sum(left.values()) and cluster.user.quota.max_slots is None
+        for slots in (held,) if keeps_all else (cluster.busy, held):
+            for node in nodes:
+                tasks = min(left[node], (slots[node] - granted.get(node, 0)) // group.size[0])
+                if tasks > 0 and (tasks := min(tasks, ledger.count_room(group, node))):
+                    ledger.grant(group, node, tasks)
+                    left[node] -= tasks
 
     def _run_pass(self) -> bool:
         """Serve users in order of rank until each is satisfied or blocked. Return whether anything changed."""
@@ -80,7 +98,7 @@ class FairShare:
         def enqueue(name: str) -> None:
             if waiting := [cluster for cluster, groups in queues[name].items() if groups]:
                 group = queues[name][min(waiting, key=lambda cluster: (-cluster.priority, cluster.slots))][-1]
-                heapq.heappush(heap, (self._get_rank(group, 1), name, group))
+                heapq.heappush(heap, (self._get_rank(group, 1, group.size[2] > 0), name, group))
 
         for name in queues:
             enqueue(name)
@@ -94,7 +112,7 @@ class FairShare:
             enqueue(name)
         return changed
 
-    def _get_rank(self, group: Group, task: int, holder: bool = False) -> Rank:
+    def _get_rank(self, group: Group, task: int, gpus: bool, holder: bool = False) -> Rank:
         """Return the rank of the group's `task`-th next task. Task 0 is the last one with a grant.
 
         A task raises its user's share from one value to another, and its rank lies between them. Within this interval,
@@ -106,23 +124,40 @@ class FairShare:
         if holder:
             usage = max(0.0, usage * (1 - HYSTERESIS_FRACTION) - HYSTERESIS_SLOT_SECONDS)
         usage /= user.quota.weight
-        low, high = self._ledger.get_share(group, task - 1), self._ledger.get_share(group, task)
+        low, high = self._ledger.get_share(group, task - 1, gpus), self._ledger.get_share(group, task, gpus)
         # The margin separates adjacent intervals. Rounding makes equal shares compare equal for any weights.
         margin = (high - low) / 1000
         share = min(max(usage * self._usage_scale, low + margin), high - margin)
-        return -group.cluster.priority, round(share, 14), usage
+        return -group.cluster.priority, int(share * _SHARE_UNITS + 0.5), usage
 
-    def _search(self, user: User, nodes: Iterator[int], attempt: Callable[[int], bool]) -> bool:
-        """Call `attempt` for each node until it succeeds or the user's search budget is spent."""
+    def _get_deficit(self, user: User) -> int:
+        """Return an estimate of the slots that a user lacks. It is negative for a user above the fair share."""
+        return int(self._level * user.quota.weight) - user.used[0]
+
+    def _search(
+        self, group: Group, nodes: Iterator[int], attempt: Callable[[int], bool], repeat: Callable[[int], bool]
+    ) -> bool:
+        """Call `attempt` for each node until it succeeds or the user's search budget is spent.
+
+        To save time in a large mesh, a user far below the fair share continues while `repeat` accepts the next node.
+        """
+        cluster, user = group.cluster, group.cluster.user
+        turn = _NODES_PER_TURN if group.tier == 2 and len(user.clusters) == 1 and cluster.maximum == UNLIMITED else 1
+        served = 0
         for node in nodes:
+            if served and not repeat(node):
+                break
             self._ledger.begin()
             if attempt(node):
-                return True
-            self._ledger.rollback()
-            self._budgets[user] -= 1
-            if self._budgets[user] <= 0:
-                break
-        return False
+                served += 1
+                if served == turn or not group.pending or self._get_deficit(user) < _NODES_PER_TURN:
+                    break
+            else:
+                self._ledger.rollback()
+                self._budgets[user] -= 1
+                if served or self._budgets[user] <= 0:
+                    break
+        return served > 0
 
     def _fill(self, group: Group) -> bool:
         """Grant free resources on one node. Taking all of them keeps the number of workers low."""
@@ -130,19 +165,27 @@ class FairShare:
         nodes = group.candidates & ledger.available
         if not nodes or not count_fitting(group.size, cluster.user.remaining):
             return False
+        if group.size[2]:
+            nodes &= ledger.available_gpus
         if group in self._full:
             nodes &= ~self._full[group]
 
         def attempt(node: int) -> bool:
             bit = ledger.index.bits[node]
-            if tasks := ledger.count_room(group, node):
-                ledger.grant(group, node, tasks)
-                ledger.vacant ^= ledger.vacant & bit
-            if group.pending and ledger.free[node][0]:
+            tasks = ledger.count_room(group, node)
+            if (deficit := self._get_deficit(cluster.user) // group.size[0]) > 0:
+                tasks = min(tasks, deficit)
+            if not tasks:
                 self._full[group] = self._full.get(group, 0) | bit
-            return tasks > 0
+                return False
+            ledger.grant(group, node, tasks)
+            ledger.vacant ^= ledger.vacant & bit
+            if (group.size[1] or group.size[0] > 1) and not count_fitting(group.size, ledger.free[node]):
+                self._full[group] = self._full.get(group, 0) | bit
+            return True
 
-        return self._search(cluster.user, iterate(nodes & cluster.workers, nodes & ledger.vacant, nodes), attempt)
+        preferred = iterate(nodes & cluster.workers, nodes & ledger.vacant, nodes)
+        return self._search(group, preferred, attempt, lambda _: True)
 
     def _preempt(self, group: Group) -> bool:
         """Take resources on one node from tasks that deserve them less."""
@@ -154,10 +197,7 @@ class FairShare:
             # A user who has nothing yet should not also wait for a worker to start.
             warm = 0 if cluster.user.used[0] else candidates & cluster.workers
             for scope in (warm, candidates):
-                for victim in self._find_victims(group, scope) if scope else ():
-                    nodes = victim.placed & scope
-                    if victim.cluster.user is cluster.user and not count_fitting(group.size, cluster.user.remaining):
-                        nodes |= scope & ledger.available
+                for victim, nodes in self._find_victims(group, scope) if scope else ():
                     near, added, idle = nodes & cluster.workers, victim.cluster.added, victim.cluster.idle
                     for node in iterate(near & added, nodes & added, near & idle, near, nodes & idle, nodes):
                         if node not in victims:
@@ -171,29 +211,45 @@ class FairShare:
             ledger.rollback()
             return self._take(group, node, 1, victims[node])
 
-        return self._search(cluster.user, find_nodes(), attempt)
+        def has_surplus(node: int) -> bool:
+            return self._get_deficit(victims[node].cluster.user) < -_NODES_PER_TURN
 
-    def _find_victims(self, group: Group, nodes: NodeSet) -> Iterator[Group]:
-        """Yield the groups on `nodes` that `group` outranks, starting with the least deserving."""
-        cluster, user = group.cluster, group.cluster.user
-        within_quota = count_fitting(group.size, user.remaining) > 0
-        if within_quota:
-            self._users.sort(key=attrgetter("share"), reverse=True)
-            rank = self._get_rank(group, 1)
+        return self._search(group, find_nodes(), attempt, has_surplus)
+
+    def _find_victims(self, group: Group, nodes: NodeSet) -> Iterator[tuple[Group, NodeSet]]:
+        """Yield the groups that `group` outranks, least deserving first, each with the `nodes` where that may help."""
+        ledger, cluster, user = self._ledger, group.cluster, group.cluster.user
+        if not count_fitting(group.size, user.remaining):
+            for victim in _iterate_grants(user):
+                if self._outranks(group, 1, victim, 1):
+                    yield victim, nodes & (victim.placed | ledger.available)
+            return
+        searches = [(False, nodes)] if not group.size[2] else [(False, nodes & ledger.available_gpus), (True, nodes)]
+        for gpus, scope in searches:
+            if not scope:
+                continue
+            if gpus:
+                users = sorted(self._users, key=lambda other: other.used[2] / other.quota.weight, reverse=True)
+            else:
+                users = self._users
+                users.sort(key=attrgetter("share"), reverse=True)
+            share = self._get_rank(group, 1, False)[1] / _SHARE_UNITS
             for priority in self._priorities:
-                for other in self._users:
-                    if priority > cluster.priority or (priority == cluster.priority and other.share <= user.share):
+                for other in users if priority <= cluster.priority else ():
+                    if not other.used[2] if gpus else priority == cluster.priority and other.share < share:
                         break
                     for victim in _iterate_grants(other) if other is not user else ():
                         if (
                             victim.cluster.priority == priority
-                            and victim.placed & nodes
-                            and rank < self._get_rank(victim, 0, holder=True)
+                            and (victim.size[2] or not gpus)
+                            and (shared := victim.placed & scope)
+                            and self._outranks(group, 1, victim, 1)
                         ):
-                            yield victim
-        for victim in _iterate_grants(user):
-            if (victim.placed & nodes or not within_quota) and self._outranks(group, 1, victim, 1):
-                yield victim
+                            yield victim, shared
+            for victim in _iterate_grants(user):
+                shared = victim.placed & scope
+                if shared and (victim.size[2] or not gpus) and self._outranks(group, 1, victim, 1):
+                    yield victim, shared
 
     def _get_step(self, group: Group, victim: Group, node: int) -> int:
         """Return how many tasks to move at once. Steps shrink with the gap, so that no user gives up too much."""
@@ -204,20 +260,36 @@ class FairShare:
             if taker is not holder and taker.priority == holder.priority:
                 tasks = min(tasks, (holder.slots - taker.slots) // (group.size[0] * len(taker.user.clusters)))
             return tasks
-        gap = holder.user.share - (taker.user.share if taker.priority == holder.priority else 0.0)
+        gap = holder.user.share - (ledger.get_share(group, 0) if taker.priority == holder.priority else 0.0)
         per_task = group.size[0] / ledger.totals[0] * (1 / taker.user.quota.weight + 1 / holder.user.quota.weight)
-        return min(tasks, int(gap / per_task / (len(self._users) - 1)))
+        certain = min(self._get_deficit(taker.user), -self._get_deficit(holder.user)) // group.size[0]
+        return min(tasks, max(certain, int(gap / per_task / (len(self._users) - 1))))
 
     def _outranks(self, group: Group, tasks: int, victim: Group, lost: int) -> bool:
         """Return whether `tasks` more tasks of `group` all deserve resources more than `victim`'s last `lost`."""
         taker, holder = group.cluster, victim.cluster
-        if taker.user is not holder.user:
-            return self._get_rank(group, tasks) < self._get_rank(victim, 1 - lost, holder=True)
-        if taker is holder:
-            return taker.groups.index(group) < taker.groups.index(victim)
         if taker.priority != holder.priority:
             return taker.priority > holder.priority
-        return taker.slots + (tasks - 1) * group.size[0] < holder.slots - lost * victim.size[0]
+        if taker.user is not holder.user:
+            gpus = group.size[2] > 0 and victim.size[2] > 0
+            if self._ledger.get_share(group, tasks, gpus) <= self._ledger.get_share(victim, -lost, gpus):
+                return True
+            return self._get_rank(group, tasks, gpus) < self._get_rank(victim, 1 - lost, gpus, holder=True)
+        if taker is holder:
+            outranks = taker.groups.index(group) < taker.groups.index(victim)
+        else:
+            outranks = taker.slots + (tasks - 1) * group.size[0] < holder.slots - lost * victim.size[0]
+        return outranks and not self._exceeds_memory_share(group, tasks, victim)
+
+    def _exceeds_memory_share(self, group: Group, tasks: int, victim: Group) -> bool:
+        """Return whether a user who replaced own tasks of `victim` would lose the new tasks to a waiting user."""
+        user = group.cluster.user
+        if victim.size[1] or not group.size[1]:
+            return False
+        return self._ledger.get_share(group, tasks) > self._ledger.get_share(victim, -1) and any(
+            other.pending and other.cluster.user is not user and other.eligible & victim.placed
+            for other in self._groups
+        )
 
     def _take(self, group: Group, node: int, tasks: int, preferred: Group) -> bool:
         """Release outranked grants until `tasks` tasks fit on `node`. After a failure, the caller must roll back."""
@@ -286,7 +358,7 @@ class FairShare:
             ledger.rollback()
             return self._exchange(group, node, 1, other, outside, offered)
 
-        return self._search(user, find_nodes(), attempt)
+        return self._search(group, find_nodes(), attempt, lambda _: False)
 
     def _exchange(
         self, group: Group, node: int, tasks: int, other: Group, outside: NodeSet, offered: list[Group]
@@ -317,6 +389,22 @@ class FairShare:
             return False
         ledger.grant(group, node, tasks)
         return not exchanged or user.share <= share
+
+
+def _compute_level(users: list[User], slots: int) -> float:
+    """Return the slots per weight at which max-min fair shares of the users' demand fill the mesh."""
+    demands = []
+    for user in users:
+        groups = (group for cluster in user.clusters for group in cluster.groups if group.eligible)
+        demand = min(sum(group.pending * group.size[0] for group in groups), user.remaining[0])
+        demands.append((demand / user.quota.weight, demand, user.quota.weight))
+    weights, level = sum(user.quota.weight for user in users), 0.0
+    for level, demand, weight in sorted(demands):
+        if level * weights >= slots:
+            return slots / weights if slots > 0 else 0.0
+        slots -= demand
+        weights -= weight
+    return level
 
 
 def _iterate_grants(user: User) -> Iterator[Group]:

@@ -9,7 +9,7 @@ import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from computemesh.driver.allocation.model import ClusterClaim, NodeOffer
+from computemesh.driver.allocation.model import ClusterClaim, NodeOffer, Resources
 from computemesh.driver.allocation.node_sets import CapacityIndex, NodeIndex, NodeSet
 from computemesh.driver.allocation.quotas import Quota, Quotas
 
@@ -22,9 +22,6 @@ MAX_LISTED_NODES = 100_000
 GPU_UNITS = 1_000_000
 """GPUs are counted in integer fractions, so that sums are exact."""
 UNLIMITED = 2**63
-
-Resources = tuple[int, int, int]
-"""Slots, bytes of memory, and GPU units."""
 
 
 def clamp(value: float, high: int = UNLIMITED) -> int:
@@ -53,8 +50,10 @@ class User:
     remaining: list[int]
     """The resources that the quota still allows."""
     used: list[int] = field(default_factory=lambda: [0, 0, 0])
+    tier_slots: list[int] = field(default_factory=lambda: [0, 0, 0])
+    """For each value of `Group.tier`, the slots of the groups with that tier or a lower one."""
     share: float = 0.0
-    """The dominant share divided by the weight."""
+    """The larger of the user's fractions of all slots and of all memory, divided by the weight."""
     clusters: list[Cluster] = field(default_factory=list)
     listed_nodes: int = 0
 
@@ -104,6 +103,8 @@ class Group:
     eligible: NodeSet
     width: int
     """Number of eligible nodes."""
+    tier: int
+    """0 for tasks that request GPUs, 1 for other tasks that request memory, and 2 for the rest."""
     placed: NodeSet = 0
     """The nodes where the group has a grant."""
 
@@ -131,9 +132,12 @@ class Ledger:
         """For each node, the number of clusters with a grant."""
         amounts = [[free[resource] for free in self.free] for resource in range(3)]
         self.totals = [sum(amount) for amount in amounts]
+        self._scales = [1 / total if total else 0.0 for total in self.totals]
         self._capacities = [CapacityIndex(amount, index.bits) for amount in amounts]
         self.available = self._capacities[0].at_least(1)
         """The nodes with a free slot."""
+        self.available_gpus = self._capacities[2].at_least(1)
+        """The nodes with a GPU that is not fully granted."""
         self.vacant = index.all
         """The nodes that have had no worker so far."""
         self._changes: list[tuple[Group, int, int]] = []
@@ -145,27 +149,24 @@ class Ledger:
                 self.users[claim.user] = _create_user(claim.user, quotas.get(claim.user), usage.get(claim.user, 0.0))
             self.clusters.append(self._create_cluster(claim, self.users[claim.user]))
 
-        # A GPU that no other user wants must not cost its user the slots for other tasks.
-        gpu_users = {group.cluster.user for group in self.iterate_groups() if group.size[2] and group.eligible}
-        self._scales = [1 / total if total else 0.0 for total in self.totals]
-        if len(gpu_users) < 2:
-            self._scales[2] = 0.0
-
     def iterate_groups(self) -> Iterator[Group]:
         """Yield the groups of all clusters."""
         for cluster in self.clusters:
             yield from cluster.groups
 
-    def get_share(self, group: Group, tasks: int) -> float:
-        """Return the weighted dominant share that the group's user would have with `tasks` more tasks."""
+    def get_share(self, group: Group, tasks: int, gpus: bool = False) -> float:
+        """Return the weighted dominant share that the group's user would have with `tasks` more tasks.
+
+        Only the resources that the group requests count, and GPUs only if `gpus` is set. The slots of higher tiers do
+        not count: a user gives those up first, so they must not keep the user's GPU tasks waiting.
+        """
         user, size, scales = group.cluster.user, group.size, self._scales
-        used = user.used
-        dominant = max(
-            (used[0] + tasks * size[0]) * scales[0],
-            (used[1] + tasks * size[1]) * scales[1],
-            (used[2] + tasks * size[2]) * scales[2],
-        )
-        return dominant / user.quota.weight
+        share = (user.tier_slots[group.tier] + tasks * size[0]) * scales[0]
+        if size[1]:
+            share = max(share, (user.used[1] + tasks * size[1]) * scales[1])
+        if gpus:
+            share = max(share, (user.used[2] + tasks * size[2]) * scales[2])
+        return share / user.quota.weight
 
     def count_room(self, group: Group, node: int) -> int:
         """Return how many pending tasks of `group` fit on `node` and within the user's quota."""
@@ -185,12 +186,16 @@ class Ledger:
         self._changes.append((group, node, tasks))
         cluster, bit = group.cluster, self.index.bits[node]
         user, free, grants = cluster.user, self.free[node], self.grants[node]
-        for resource, amount in enumerate(group.size):
-            if amount:
-                free[resource] -= tasks * amount
-                user.remaining[resource] -= tasks * amount
-                user.used[resource] += tasks * amount
-        user.share = self.get_share(group, 0)
+        size = group.size
+        slots = tasks * size[0]
+        for resource in (0,) if group.tier == 2 else (0, 1, 2):
+            amount = tasks * size[resource]
+            free[resource] -= amount
+            user.remaining[resource] -= amount
+            user.used[resource] += amount
+        for tier in range(group.tier, 3):
+            user.tier_slots[tier] += slots
+        user.share = max(user.used[0] * self._scales[0], user.used[1] * self._scales[1]) / user.quota.weight
         group.pending -= tasks
         if group not in grants:
             grants[group] = 0
@@ -200,7 +205,6 @@ class Ledger:
             del grants[group]
             group.placed ^= bit
 
-        slots = tasks * group.size[0]
         before = cluster.granted.get(node, 0)
         cluster.granted[node] = after = before + slots
         cluster.slots += slots
@@ -216,6 +220,8 @@ class Ledger:
             cluster.added ^= bit
         if not (free[0] and free[0] + slots):
             self.available ^= bit
+        if group.size[2] and not (free[2] and free[2] + tasks * group.size[2]):
+            self.available_gpus ^= bit
 
     def begin(self) -> None:
         """Start a series of changes that `rollback` can undo."""
@@ -274,10 +280,11 @@ class Ledger:
                 eligible = cluster.allowed & self.index.select(names)
             for capacity, amount in zip(self._capacities, size, strict=True):
                 eligible &= capacity.at_least(amount)
-            group = groups.setdefault((size, eligible), Group(cluster, size, 0, eligible, eligible.bit_count()))
+            tier = 0 if size[2] else 1 if size[1] else 2
+            group = groups.setdefault((size, eligible), Group(cluster, size, 0, eligible, eligible.bit_count(), tier))
             group.pending += tasks
         cluster.groups = sorted(
-            groups.values(), key=lambda group: (group.width, -group.size[2], -group.size[0], -group.size[1])
+            groups.values(), key=lambda group: (group.tier, group.width, *(-amount for amount in group.size))
         )
 
 

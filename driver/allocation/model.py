@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from computemesh.models.clusters import ClusterOptions, Demand
+
+Resources = tuple[int, int, int]
+"""Slots, bytes of memory, and millionths of a GPU."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,3 +56,5 @@ class Assignment:
     """The nodes that serve demand or the minimum number of workers. Workers on other nodes can be retired."""
     waiting: dict[str, str]
     """Why a cluster has fewer slots than it could use. Clusters that are not waiting have no entry."""
+    tasks: dict[str, dict[Resources, dict[str, int]]] = field(default_factory=dict)
+    """The number of tasks that the slots were granted for, by task size and node."""
