@@ -11,12 +11,13 @@ import socket
 import sys
 from pathlib import Path
 
-from computemesh.driver.scheduler.supervisor import METRICS_BATCH_INTERVAL, METRICS_BATCH_THRESHOLD
+from computemesh.driver.clusters.node_views import METRICS_BATCH_INTERVAL, METRICS_BATCH_THRESHOLD
 from computemesh.driver.state.event_log import EventLog
 from computemesh.driver.state.recovery import open_journal
 from computemesh.models.node import NetworkStats, Node, NodeInfo, Sample
 from computemesh.protocol.channel import AsyncChannel
 from computemesh.protocol.scheduler import (
+    ConfigureScheduler,
     NodesSnapshot,
     SchedulerEvent,
     SchedulerToDriver,
@@ -24,6 +25,8 @@ from computemesh.protocol.scheduler import (
     defer_metric_updates,
     diff_nodes,
 )
+from computemesh.security.certificates import Role
+from computemesh.security.cluster_authority import ClusterAuthority
 from computemesh.testing import async_wait_for
 
 SPEEDS = (1.0, 2.0, 4.0, 8.0)
@@ -73,6 +76,8 @@ async def main(directory: Path, count: int) -> None:
     connection = socket.socket(socket.AF_UNIX)
     await async_wait_for(lambda: connection.connect_ex(str(directory / "link")) == 0, "the scheduler's socket")
     channel = AsyncChannel(*await asyncio.open_unix_connection(sock=connection), SchedulerToDriver, "scheduler")
+    credentials = ClusterAuthority.create("benchmark").issue(Role.SCHEDULER, "scheduler", "")
+    channel.notify(ConfigureScheduler(user="", credentials=credentials))
     sender = asyncio.create_task(send_node_updates(channel, count))
 
     def record(message: SchedulerToDriver) -> None:

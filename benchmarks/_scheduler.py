@@ -23,10 +23,10 @@ async def main(link_socket: str) -> None:
         background_tasks: list[asyncio.Task[None]] = []
         if link_socket:
             plugin = MeshPlugin(monitor_workers=False)
-            link = DriverLink(plugin, lambda update: None)
-            listener = socket.create_server(link_socket, family=socket.AF_UNIX)
-            await link.open(listener)
+            link = DriverLink(socket.create_server(link_socket, family=socket.AF_UNIX))
+            await link.open()
             await scheduler.register_scheduler_plugin(plugin, idempotent=True)
+            link.attach(plugin)
             background_tasks = [asyncio.create_task(link.run()), asyncio.create_task(collect_when_idle())]
         else:
             gc.set_threshold(*(3 * threshold for threshold in gc.get_threshold()))

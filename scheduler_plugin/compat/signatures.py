@@ -35,6 +35,7 @@ SIGNATURES: dict[type, dict[str, str]] = {
         "handle_task_erred": "self, key, stimulus_id, msg",
         "handle_task_finished": "self, key, worker, stimulus_id, msg",
         "handle_worker_status_change": "self, status, worker, stimulus_id",
+        "identity": "self, n_workers",
         "is_rootish": "self, ts",
         "rebalance": "self, keys, workers, stimulus_id",
         "remove_plugin": "self, name",

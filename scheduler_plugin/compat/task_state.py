@@ -12,7 +12,7 @@ from typing import Any, cast
 from dask._task_spec import Task
 from distributed.protocol import pickle
 from distributed.protocol.serialize import ToPickle
-from distributed.scheduler import Scheduler, TaskState, WorkerState
+from distributed.scheduler import Scheduler, SchedulerState, TaskState, WorkerState
 
 
 def get_worker(ts: TaskState) -> WorkerState:
@@ -68,7 +68,7 @@ def release_slot(scheduler: Scheduler, ts: TaskState, ws: WorkerState) -> None:
         scheduler.check_idle_saturated(ws)
 
 
-def set_threads(scheduler: Scheduler, ws: WorkerState, threads: int) -> None:
+def set_threads(scheduler: SchedulerState, ws: WorkerState, threads: int) -> None:
     """Change the number of threads that the scheduler assumes for a worker. The worker is not notified."""
     added, ws.nthreads = threads - ws.nthreads, threads
     scheduler.total_nthreads += added

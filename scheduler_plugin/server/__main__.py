@@ -35,13 +35,20 @@ from computemesh.utils.time import install_steady_clock
 
 logger = logging.getLogger("computemesh.scheduler_plugin")
 
+SCHEDULER_CONFIG = {
+    "distributed.scheduler.http.routes": [],  # No HTTP port serves them, and their imports slow down the start.
+    # One host runs the schedulers of all users. With Dask's defaults, each wakes up 150 times per second when idle.
+    "distributed.admin.tick.interval": "200ms",
+    "distributed.worker.profile.interval": "100ms",
+}
+
 
 class ClusterScheduler(Scheduler):
     """A scheduler that peers reach through the driver's router. Its own listener is on the loopback interface."""
 
     def __init__(self, security: ClusterSecurity) -> None:
         self._advertised_address = security.scheduler_address
-        with dask.config.set({"distributed.scheduler.http.routes": []}):  # They would only slow down the start.
+        with dask.config.set(SCHEDULER_CONFIG):
             super().__init__(protocol="tls", host="127.0.0.1", port=0, security=security, dashboard=False, preload=[])
 
     @property
@@ -109,7 +116,7 @@ async def serve(
         ReconnectHandler(plugin.adapter, plugin.lifecycle.reattachment.can_reattach_any)  # registers itself
         link.attach(plugin)
         stop_accepting = accept_routed_connections(connections_socket, scheduler.accept)
-        jobs = (link.run(), scheduler.finished(), _wait_for_signal(), collect_when_idle())
+        jobs = (link.run(), scheduler.finished(), _wait_for_signal(), collect_when_idle())  # type: ignore[no-untyped-call]
         done, pending = await asyncio.wait(map(asyncio.create_task, jobs), return_when=asyncio.FIRST_COMPLETED)
         stop_accepting()
         for task in pending:

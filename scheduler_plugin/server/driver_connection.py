@@ -103,7 +103,8 @@ class DriverLink:
         self._listener.setblocking(False)
         await self._accept()
         self._serving = asyncio.create_task(self._serve())
-        await asyncio.wait({self._serving, self._first_configuration}, return_when=asyncio.FIRST_COMPLETED)
+        awaited: set[asyncio.Future[Any]] = {self._serving, self._first_configuration}
+        await asyncio.wait(awaited, return_when=asyncio.FIRST_COMPLETED)
         if not self._first_configuration.done():
             raise ComputeMeshError("the driver disconnected before it sent the cluster's configuration")
         return self._first_configuration.result()

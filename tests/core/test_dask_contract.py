@@ -35,6 +35,7 @@ FUNCTIONS = {
     },
     "dask._task_spec.Task": "key, func, args, _data_producer, kwargs",
     "dask._task_spec.TaskRef": "key",
+    "distributed.Client._close": "self, fast",
     "distributed.Client._get_computation_code": "stacklevel, nframes",
     "distributed.Client._graph_to_futures": (
         "self, expr, keys, span_metadata, workers, allow_other_workers, internal_priority, user_priority, "
@@ -87,6 +88,8 @@ ATTRIBUTES = (
     "distributed.comm.tcp.TLSConnector.comm_class",
     "distributed.comm.tcp.TLSListener.comm_class",
     "distributed.comm.ws.WSBackend._connector_class",
+    "distributed.deploy.cluster.Cluster._loop_runner",
+    "distributed.deploy.cluster.Cluster._scaling_status",
     "distributed.metrics.time",
     "distributed.protocol.core.pickle",
     "distributed.shuffle._core.ShuffleId",
@@ -99,10 +102,12 @@ ATTRIBUTES = (
 
 SCHEDULER_HANDLERS = {
     "heartbeat_worker": "heartbeat_worker",
+    "identity": "identity",
     "rebalance": "rebalance",
     "register-worker": "add_worker",
     "request-refresh-who-has": "handle_request_refresh_who_has",
     "reschedule": "_reschedule",
+    "restart_workers": "restart_workers",
     "shuffle_barrier": "barrier",
     "steal-response": "move_task_confirm",
     "task-erred": "handle_task_erred",
