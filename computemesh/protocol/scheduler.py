@@ -18,6 +18,9 @@ from computemesh.models.clusters import ClusterCredentials, Demand
 from computemesh.models.node import Node
 from computemesh.protocol.base import Message
 
+PREEMPTION_REASON = "Another user is due these slots."
+"""The `Node.harvest_reason` of a node that evicts a cluster's tasks for another cluster, and not for its owner."""
+
 _NODE_TYPES = get_type_hints(Node)
 _METRIC_FIELDS = {"sample", "network", "harvest_reason"}
 _get_non_metric_fields = attrgetter(*(field.name for field in fields(Node) if field.name not in _METRIC_FIELDS))

@@ -6,7 +6,13 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 
 from computemesh.models.node import HarvestState, Node, NodeInfo
-from computemesh.protocol.scheduler import NodesDelta, NodesSnapshot, defer_metric_updates, diff_nodes
+from computemesh.protocol.scheduler import (
+    PREEMPTION_REASON,
+    NodesDelta,
+    NodesSnapshot,
+    defer_metric_updates,
+    diff_nodes,
+)
 
 METRICS_BATCH_THRESHOLD = 50
 """Number of nodes above which metrics are sent only every `METRICS_BATCH_INTERVAL` seconds."""
@@ -88,5 +94,5 @@ class NodeViews:
             speed=overlay.speed,
         )
         if overlay.preempting and node.harvest is HarvestState.AVAILABLE:
-            return replace(view, harvest=HarvestState.EVICTING, harvest_reason="Another user is due these slots.")
+            return replace(view, harvest=HarvestState.EVICTING, harvest_reason=PREEMPTION_REASON)
         return view

@@ -21,6 +21,7 @@ from distributed import metrics
 from distributed.scheduler import Scheduler, TaskState, WorkerState
 
 from computemesh.models.node import HarvestState, Health, Node
+from computemesh.protocol.scheduler import PREEMPTION_REASON
 from computemesh.scheduler_plugin.compat.adapter import WorkerMessage
 from computemesh.scheduler_plugin.compat.task_state import get_run_id, get_worker
 from computemesh.scheduler_plugin.diagnostics.attempt_history import (
@@ -64,10 +65,14 @@ class FailedAttempt:
 
 def describe_worker_loss(node: Node | None, expected: bool) -> str:
     """Return the reason that a worker was removed. `expected` is True for a graceful shutdown."""
+    if node is not None and node.harvest_reason == PREEMPTION_REASON:
+        return "its slot went to another user"
     if node is not None and node.harvest is not HarvestState.AVAILABLE:  # `harvest` is the sharing state
         return "its node was reclaimed by the owner"
     if node is not None and node.health is not Health.ALIVE:
         return "its node became unresponsive"
+    if expected and node is not None and node.slots is not None:
+        return "its worker was stopped"
     return "its node left the mesh" if expected else "its worker died"
 
 

@@ -15,6 +15,7 @@ from enum import StrEnum, auto
 
 from computemesh.models.node import HarvestState, Health, Node
 from computemesh.placement.filters import EligibilityLimits
+from computemesh.protocol.scheduler import PREEMPTION_REASON
 
 
 class MigrationPhase(StrEnum):
@@ -98,6 +99,8 @@ def get_eviction_reason(node: Node | None, drained: bool, limits: EligibilityLim
     """
     if node is None:
         return ""
+    if node.harvest_reason == PREEMPTION_REASON:
+        return f"the slots on {node.name} went to another user"
     if node.harvest is not HarvestState.AVAILABLE:  # `harvest` is the sharing state
         return f"{node.name} was reclaimed by its owner"
     if node.draining or drained:

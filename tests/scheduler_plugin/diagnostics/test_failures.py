@@ -8,6 +8,7 @@ from dataclasses import replace
 import pytest
 
 from computemesh.models.node import HarvestState, Health
+from computemesh.protocol.scheduler import PREEMPTION_REASON
 from computemesh.scheduler_plugin.diagnostics.failures import describe_worker_loss, estimate_runtimes
 from computemesh.testing import async_wait_for
 from tests.scheduler_plugin.real_mesh import held, latch, mesh, node
@@ -20,6 +21,12 @@ LAPTOP = node("laptop")
     [
         (LAPTOP, False, "its worker died"),
         (LAPTOP, True, "its node left the mesh"),
+        (replace(LAPTOP, slots=0), True, "its worker was stopped"),
+        (
+            replace(LAPTOP, harvest=HarvestState.EVICTING, harvest_reason=PREEMPTION_REASON),
+            True,
+            "its slot went to another user",
+        ),
         (replace(LAPTOP, harvest=HarvestState.EVICTING), True, "its node was reclaimed by the owner"),
         (replace(LAPTOP, harvest=HarvestState.SUSPENDED), False, "its node was reclaimed by the owner"),
         (replace(LAPTOP, health=Health.DEAD), True, "its node became unresponsive"),
