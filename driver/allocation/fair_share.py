@@ -102,15 +102,19 @@ class FairShare:
 
         for name in queues:
             enqueue(name)
-        changed = False
+        pending: dict[Group, int] = {}
         while heap:
             _, name, group = heapq.heappop(heap)
-            served = self._fill(group) or self._preempt(group) or self._relocate(group)
-            changed |= served
+            # A group that lost tasks since its last turn waits for the next pass, so that each pass ends.
+            served = group.pending <= pending.get(group, UNLIMITED) and (
+                self._fill(group) or self._preempt(group) or self._relocate(group)
+            )
+            if served:
+                pending[group] = group.pending
             if not (served and group.pending):
                 queues[name][group.cluster].pop()
             enqueue(name)
-        return changed
+        return bool(pending)
 
     def _get_rank(self, group: Group, task: int, gpus: bool, holder: bool = False) -> Rank:
         """Return the rank of the group's `task`-th next task. Task 0 is the last one with a grant.
