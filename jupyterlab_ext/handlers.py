@@ -28,6 +28,7 @@ from computemesh.exceptions import ComputeMeshError, RequestRejectedError
 from computemesh.net.api_client import DriverClient
 from computemesh.protocol.dashboard import (
     DETAIL_KINDS,
+    LIBRARY_ACTIONS,
     NODE_ACTIONS,
     OWNER_ACTIONS,
     STOP_CLUSTER,
@@ -62,6 +63,8 @@ def to_driver_request(request: Mapping[str, Any]) -> tuple[str, dict[str, object
         return f"/v1/{action}", {"key": key, "cluster": cluster, **({"node": node} if action == "migrate" else {})}
     if action == STOP_CLUSTER and cluster:
         return f"/v1/{action}", {"cluster": cluster}
+    if action in LIBRARY_ACTIONS:
+        return f"/v1/{action}", {field: request.get(field, []) for field in ("packages", "pools", "nodes")}
     if action in (*NODE_ACTIONS, *OWNER_ACTIONS) and node:
         bodies: dict[str, dict[str, object]] = {
             "drain": {"timeout": DRAIN_TIMEOUT},

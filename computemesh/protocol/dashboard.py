@@ -182,9 +182,10 @@ OWNER_ACTIONS = ("pause", "resume")
 """Actions with which a node's owner pauses or resumes sharing."""
 TASK_ACTIONS = ("stop", "kill", "pause", "throttle", "resume", "migrate")
 STOP_CLUSTER = "stop-cluster"
-DETAIL_KINDS = ("task", "stage", "node")  # Read-only queries, served at /v1/details/<kind>.
+LIBRARY_ACTIONS = ("install-library", "uninstall-library")
+DETAIL_KINDS = ("task", "stage", "node", "libraries")  # Read-only queries, served at /v1/details/<kind>.
 
 
 def allowed_actions(role: Role) -> list[str]:
     """Return the actions that the dashboard offers to `role`. Ordinary users may act only on their own clusters."""
-    return [*(NODE_ACTIONS if role is Role.ADMIN else ()), *TASK_ACTIONS, STOP_CLUSTER]
+    return [*((*NODE_ACTIONS, *LIBRARY_ACTIONS) if role is Role.ADMIN else ()), *TASK_ACTIONS, STOP_CLUSTER]

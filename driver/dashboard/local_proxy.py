@@ -30,7 +30,14 @@ from computemesh.driver.auth.sessions import SessionStore
 from computemesh.driver.dashboard.page import page_routes
 from computemesh.exceptions import ConfigurationError, RequestRejectedError
 from computemesh.net.api_client import DriverClient
-from computemesh.protocol.dashboard import DETAIL_KINDS, NODE_ACTIONS, OWNER_ACTIONS, STOP_CLUSTER, TASK_ACTIONS
+from computemesh.protocol.dashboard import (
+    DETAIL_KINDS,
+    LIBRARY_ACTIONS,
+    NODE_ACTIONS,
+    OWNER_ACTIONS,
+    STOP_CLUSTER,
+    TASK_ACTIONS,
+)
 from computemesh.security.certificates import Peer
 from computemesh.security.credentials import Identity, find_identity
 from computemesh.utils.concurrency import run_in_daemon_thread
@@ -137,7 +144,7 @@ def create_application(home: Path, upstream: FeedClient, sessions: SessionStore)
     plots = {"home": home, "tickets": PlotTickets[str]()}
     action_route = (
         rf"/ui/v1/(?:nodes/[^/]+/(?:{'|'.join((*NODE_ACTIONS, *OWNER_ACTIONS))})|{'|'.join(TASK_ACTIONS)}"
-        rf"|{STOP_CLUSTER}|details/(?:{'|'.join(DETAIL_KINDS)}))"
+        rf"|{STOP_CLUSTER}|{'|'.join(LIBRARY_ACTIONS)}|details/(?:{'|'.join(DETAIL_KINDS)}))"
     )
     app.add_handlers(
         r"(?:127\.0\.0\.1|localhost)",

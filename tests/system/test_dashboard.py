@@ -228,8 +228,8 @@ def test_hostile_plots_are_sandboxed(lab: JupyterLab, mesh: MeshHarness):
             page.goto(address)
             page.get_by_role("combobox", name="Cluster").select_option(cluster, timeout=TIMEOUT)
             check_plot(page)
-        client.close()
-        page.goto(addresses[1].partition("#")[0])
+    with chromium(width=1500) as page:
+        page.goto(run_cli("ui", "--link", "--home", str(mesh.home)).stdout.strip())
         click_and_confirm(page, f"^Stop the cluster {cluster}", "Stop and lose its results?")
         page.get_by_role("table", name="Clusters").get_by_text(cluster).wait_for(state="detached", timeout=TIMEOUT)
     assert cluster not in [info.id for info in mesh.api.clusters()]

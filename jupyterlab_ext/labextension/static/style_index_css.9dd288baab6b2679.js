@@ -23,7 +23,7 @@
   font-weight: 400;
   padding-bottom: 5px;
   white-space: nowrap;
-  width: 46px;
+  width: 52px;
 }
 
 .jp-Mesh-clusterTable tr > :first-child {
