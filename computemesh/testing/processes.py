@@ -50,6 +50,9 @@ class ProcessGroup:
     ...     group.start("web", "http.server", str(group.reserve_port()))
     """
 
+    interpreter = sys.executable
+    """The Python that runs the processes."""
+
     def __init__(
         self,
         directory: Path | None = None,
@@ -87,7 +90,7 @@ class ProcessGroup:
 
     def python(self, name: str) -> list[str]:
         """Return the command that runs Python on the host of process `name`."""
-        return [*(self.hosts[name].command if name in self.hosts else []), sys.executable]
+        return [*(self.hosts[name].command if name in self.hosts else []), self.interpreter]
 
     def call_on(self, name: str, function: Callable[[], T]) -> T:
         """Call `function` in this process, with the network of process `name`."""
