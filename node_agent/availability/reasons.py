@@ -140,7 +140,7 @@ def _describe_cause(
             return Reason("paused by its owner until `mesh resume`")
         case Cause.SANDBOX:
             return Reason(
-                "no sandbox can hide this account's files from tasks (`mesh doctor` shows why; "
+                "no sandbox can hide this account's files from tasks (`mesh node NAME` shows why; "
                 "`mesh join --allow-unsandboxed` shares the machine anyway)"
             )
         case Cause.INPUT if observation.input_age is None:

@@ -40,7 +40,9 @@ def update_budget(budget: CpuBudget, used: float, allowed: float, seconds: float
         return CpuBudget(credit)
     target = max(allowed / 2, allowed + min(0.0, credit) / REPAYMENT_TIME)
     duty_cycle = budget.duty_cycle * target / used if used > 0 else 1.0
-    return CpuBudget(credit, min(1.0, max(MIN_DUTY_CYCLE, duty_cycle)))
+    # A tree in debt gets no more time, or it could alternate between idling and using the whole machine.
+    ceiling = 1.0 if credit >= 0 else budget.duty_cycle
+    return CpuBudget(credit, min(ceiling, max(MIN_DUTY_CYCLE, duty_cycle)))
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,7 +12,7 @@ import pytest
 
 from computemesh.kernel.serialization import modules as local_modules
 from computemesh.node_agent.platforms import services as service
-from computemesh.node_agent.resources.allocation import Allocation, CpuShare
+from computemesh.node_agent.resources.capacity import Capacity, CpuShare
 from computemesh.node_agent.resources.manager import make_environment
 from computemesh.sandbox import scratch
 
@@ -34,7 +34,7 @@ def test_unreadable_directory_without_o_path(monkeypatch):
 
 
 def test_worker_uses_utf8():
-    environment = make_environment("node", Allocation(CpuShare(1, 1.0, 1), 1))
+    environment = make_environment("node", Capacity(CpuShare(1, 1.0, 1), 1))
     legacy = {"PYTHONIOENCODING": "cp1252", "PYTHONUTF8": "0", "LC_ALL": "C"}
     result = run_python(r"import os; print('\u2713', open(os.devnull).encoding.lower())", **legacy | environment)
     assert result.stdout == "✓ utf-8\n", result.stderr

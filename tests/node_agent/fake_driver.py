@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import datetime
 import json
+import sys
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -15,7 +16,18 @@ from tornado.netutil import bind_sockets
 from tornado.web import Application, RequestHandler
 from tornado.websocket import WebSocketHandler
 
-from computemesh.protocol.agent import AgentToDriver, Heartbeat, HeartbeatAck, Hello, Leaving, Welcome
+from computemesh.models.environment import EnvironmentSpec
+from computemesh.models.node import HarvestState, NodeInfo
+from computemesh.protocol.agent import (
+    AgentToDriver,
+    ConfigureAllocation,
+    Heartbeat,
+    HeartbeatAck,
+    Hello,
+    Leaving,
+    SetAllocations,
+    Welcome,
+)
 from computemesh.protocol.base import Message
 from computemesh.protocol.codec import decode, encode
 from computemesh.security.allowlist import AllowlistUpdate
@@ -31,9 +43,12 @@ from computemesh.security.certificates import (
     parse_peer,
     sign,
 )
+from computemesh.security.cluster_authority import ClusterAuthority
 from computemesh.security.credentials import Identity, load_identity, save_identity
-from computemesh.security.dask_tls import MeshSecurity
-from computemesh.security.peer_verification import PeerVerifier
+from computemesh.security.dask_tls import ClusterSecurity, save_cluster_credentials
+
+OWN_PYTHON = EnvironmentSpec(f"{sys.version_info.major}.{sys.version_info.minor}")
+"""An environment that needs no build."""
 
 
 class Authority:
@@ -68,12 +83,37 @@ class Authority:
 
 
 @dataclass
+class FakeCluster:
+    """A cluster that gets an allocation on every available node."""
+
+    user: str
+    authority: ClusterAuthority
+    scheduler_address: str = ""
+    slots: int | None = None
+    """The slots on each node, or None for all."""
+    environment: EnvironmentSpec = OWN_PYTHON
+    revoked_nodes: dict[str, float] = field(default_factory=dict)
+
+    def security(self, directory: Path, role: Role, name: str) -> ClusterSecurity:
+        """Issue a certificate and store it in `directory`."""
+        save_cluster_credentials(directory, self.authority.issue(role, name, self.scheduler_address))
+        return ClusterSecurity(directory)
+
+    def configure(self, node: str) -> ConfigureAllocation:
+        credentials = self.authority.issue(Role.NODE, node, self.scheduler_address)
+        return ConfigureAllocation(
+            user=self.user, credentials=credentials, environment=self.environment, revoked_nodes=self.revoked_nodes
+        )
+
+
+@dataclass
 class FakeDriver:
     """Records the agents' messages and sends the test's messages to them."""
 
     directory: Path
     authority: Authority = field(default_factory=Authority)
-    scheduler_address: str = ""
+    clusters: dict[str, FakeCluster] = field(default_factory=dict)
+    grace_period: float = 3600.0
     heartbeat_interval: float = 1.0
     """An agent reconnects after five unanswered heartbeats. A stall of the test process must not cause that."""
     rejection: str = ""
@@ -136,9 +176,14 @@ class FakeDriver:
             if handler.ws_connection is not None and not handler.ws_connection.is_closing():
                 handler.write_message(encode(message))
 
+    def allocate(self, stopped: tuple[str, ...] = ()) -> None:
+        """Send the current `clusters` to every connected agent."""
+        for handler in self.sockets:
+            if handler.info is not None:
+                handler.allocate(stopped)
+
     def welcome(self) -> Welcome:
         return Welcome(
-            scheduler=self.scheduler_address,
             heartbeat_interval=self.heartbeat_interval,
             allowlist=AllowlistUpdate(valid=self.authority.issued),
         )
@@ -147,6 +192,16 @@ class FakeDriver:
 class AgentHandler(WebSocketHandler):
     def initialize(self, driver: FakeDriver) -> None:
         self.driver = driver
+        self.info: NodeInfo | None = None
+        self.available = False
+
+    def allocate(self, stopped: tuple[str, ...] = ()) -> None:
+        assert self.info is not None
+        clusters, cores = self.driver.clusters, int(self.info.cores)
+        for cluster in clusters.values():
+            self.write_message(encode(cluster.configure(self.info.name)))
+        slots = {name: cores if cluster.slots is None else cluster.slots for name, cluster in clusters.items()}
+        self.write_message(encode(SetAllocations(slots=slots, grace_period=self.driver.grace_period, stopped=stopped)))
 
     def prepare(self) -> None:
         peer = parse_peer(self.request.get_ssl_certificate())
@@ -166,10 +221,14 @@ class AgentHandler(WebSocketHandler):
                 if self.driver.rejection:
                     self.close(4403, self.driver.rejection)
                 else:
+                    self.info = message.info
                     self.write_message(encode(self.driver.welcome()))
             case Heartbeat():
                 if not self.driver.unresponsive:
                     self.write_message(encode(HeartbeatAck(sequence=message.sequence)))
+                was_available, self.available = self.available, message.harvest is HarvestState.AVAILABLE
+                if self.available and not was_available:
+                    self.allocate()
             case Leaving():
                 self.close(1000)
 
@@ -212,9 +271,3 @@ class EnrollmentHandler(BaseHandler):
         self.driver.tokens.remove(body["token"])
         certificate = self.driver.authority.certify(body["request"].encode(), Role.NODE, body["name"])
         self.finish({"role": "node", "name": body["name"], "certificate": certificate.decode()})
-
-
-def scheduler_security(driver: FakeDriver) -> MeshSecurity:
-    """Return the TLS credentials of the driver's scheduler."""
-    identity = driver.authority.identity(driver.directory / "scheduler", Role.SCHEDULER, "scheduler", driver.address)
-    return MeshSecurity(identity, PeerVerifier(allowlist=None))

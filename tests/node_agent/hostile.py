@@ -189,7 +189,7 @@ def read_privileges() -> dict[str, str]:
 
 def find_node_key(home: str) -> str:
     """Search for the node's private key on disk and in the descriptors of other processes."""
-    paths = [Path(home, "node", "own.key"), Path(home, "work", "worker", "identity", "own.key")]
+    paths = [Path(home, "node", "own.key")]
     for pid in list_other_pids():
         directory = f"/proc/{pid}/fd"
         try:

@@ -14,15 +14,16 @@ import dask
 import psutil
 from distributed import Client, Scheduler
 
+from computemesh.models.clusters import AllocationStatus
 from computemesh.protocol.agent import Heartbeat
 from computemesh.security.certificates import Role
-from computemesh.security.dask_tls import MeshSecurity
+from computemesh.security.cluster_authority import ClusterAuthority
 from computemesh.testing import async_wait_for
 from computemesh.testing.dask_cluster import InProcessCluster, in_process_cluster
 from computemesh.testing.harness import SETTINGS
 from computemesh.testing.waiting import DEFAULT_TIMEOUT
 from tests.directories import REPOSITORY, make_accessible
-from tests.node_agent.fake_driver import FakeDriver, scheduler_security
+from tests.node_agent.fake_driver import FakeCluster, FakeDriver
 
 JOIN = """
 from computemesh.cli import MeshGroup
@@ -119,7 +120,10 @@ class Mesh:
     async def wait_for_worker(self, agent: AgentProcess) -> psutil.Process:
         """Wait until the worker is registered and has a warm task process, and return the worker's process."""
         await async_wait_for(
-            lambda: any(heartbeat.worker for heartbeat in self.driver.received(Heartbeat)), "a heartbeat with a worker"
+            lambda: any(
+                status.worker for heartbeat in self.driver.received(Heartbeat) for status in heartbeat.allocations
+            ),
+            "a heartbeat with a worker",
         )
         await async_wait_for(lambda: self.scheduler.workers, "a registered worker")
         await async_wait_for(lambda: len(agent.scan_tree()) >= 3, "the worker, fork server and warm process")
@@ -128,19 +132,29 @@ class Mesh:
             process = process.children()[0]
         return process
 
+    def statuses(self) -> dict[str, AllocationStatus]:
+        """Return the allocations in the latest heartbeat, by cluster."""
+        heartbeats = self.driver.received(Heartbeat)
+        return {status.cluster: status for status in heartbeats[-1].allocations} if heartbeats else {}
+
     def submit(self, function: object, *arguments: object, executor: str = "process", **mesh: object) -> object:
         with dask.annotate(executor=executor, mesh=mesh):
             return self.client.submit(function, *arguments, pure=False)
 
 
 @asynccontextmanager
-async def tls_cluster(driver: FakeDriver) -> AsyncIterator[InProcessCluster]:
-    """Run a scheduler and a user's client. The driver's next welcome names this scheduler."""
-    user = driver.authority.identity(driver.directory.parent / "user", Role.USER, "ada", driver.address)
+async def tls_cluster(
+    driver: FakeDriver, user: str = "ada", slots: int | None = None
+) -> AsyncIterator[InProcessCluster]:
+    """Run a scheduler and a client, and add them to the driver's clusters under the user's name."""
+    fake = driver.clusters.setdefault(user, FakeCluster(user, ClusterAuthority.create(user), slots=slots))
+    directory = driver.directory.parent / "clusters" / user
     async with in_process_cluster(
-        security=scheduler_security(driver), client_security=MeshSecurity(user), set_as_default=False
+        security=fake.security(directory / "scheduler", Role.SCHEDULER, "scheduler"),
+        client_security=fake.security(directory / "client", Role.USER, user),
+        set_as_default=False,
     ) as cluster:
-        driver.scheduler_address = cluster.scheduler.address
+        fake.scheduler_address = cluster.scheduler.address
         yield cluster
 
 

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import os
 import signal
+import time
 
 import psutil
 import pytest
@@ -23,10 +24,7 @@ from computemesh.node_agent.platforms.linux.cgroups import (
 )
 from computemesh.protocol.agent import Heartbeat, Hello, Leave, Leaving
 from computemesh.protocol.base import PROTOCOL_VERSION, NodeEvent
-from computemesh.security.allowlist import AllowlistUpdate
 from computemesh.security.certificates import Role, validity_period
-from computemesh.security.dask_tls import MeshSecurity
-from computemesh.security.peer_verification import PeerVerifier
 from computemesh.testing import async_wait_for
 from computemesh.testing.waiting import DEFAULT_TIMEOUT
 from tests.node_agent.fake_driver import FakeDriver
@@ -112,6 +110,7 @@ async def test_killed_worker_restarts(mesh: Mesh) -> None:
     worker.kill()
     events = await async_wait_for(lambda: mesh.driver.received(NodeEvent))
     assert (events[0].kind, events[0].text) == ("worker-died", "the worker was killed by SIGKILL")
+    assert events[0].data["cluster"] == "ada"
     for process in tree:
         await async_wait_for(lambda process=process: not process.is_running(), str(process))
     assert await mesh.submit(square, 3) == 9
@@ -166,7 +165,7 @@ async def test_worker_follows_new_scheduler(mesh: Mesh) -> None:
     agent = await mesh.join("n1", "--plain-logs", "--dedicated")
     worker = await mesh.wait_for_worker(agent)
     async with tls_cluster(mesh.driver) as second:
-        mesh.driver.send(mesh.driver.welcome())
+        mesh.driver.allocate()
         await async_wait_for(lambda: second.scheduler.workers)
         await async_wait_for(lambda: not worker.is_running())
 
@@ -174,29 +173,26 @@ async def test_worker_follows_new_scheduler(mesh: Mesh) -> None:
 async def test_worker_restarts_after_scheduler_loss(mesh: Mesh) -> None:
     agent = await mesh.join("n1", "--plain-logs", "--dedicated")
     await mesh.wait_for_worker(agent)
-    mesh.driver.scheduler_address = ""
-    mesh.driver.send(mesh.driver.welcome())
     await mesh.scheduler.close()
     await async_wait_for(lambda: "lost the connection to its scheduler" in agent.log())
     async with tls_cluster(mesh.driver) as second:
-        mesh.driver.send(mesh.driver.welcome())
+        mesh.driver.allocate()
         await async_wait_for(lambda: second.scheduler.workers)
     assert not mesh.driver.received(NodeEvent)
 
 
 async def test_worker_rejects_revoked_certificate(mesh: Mesh) -> None:
-    from cryptography import x509
     from distributed.core import rpc
 
     agent = await mesh.join("n1", "--plain-logs", "--dedicated")
     await mesh.wait_for_worker(agent)
     (address,) = mesh.scheduler.workers
-    other = mesh.driver.authority.identity(mesh.homes / "other", Role.NODE, "n2", mesh.driver.address)
-    security = MeshSecurity(other, PeerVerifier(allowlist=None))
+    cluster = mesh.driver.clusters["ada"]
+    security = cluster.security(mesh.homes / "other", Role.NODE, "n2")
     async with rpc(address, connection_args=security.get_connection_args("worker")) as peer:
         assert (await peer.identity())["id"]
-    serial = x509.load_pem_x509_certificate(other.certificate.read_bytes()).serial_number
-    mesh.driver.send(AllowlistUpdate(revoked=(serial,), incremental=True))
+    cluster.revoked_nodes["n2"] = time.time()
+    mesh.driver.allocate()
 
     async def is_rejected() -> bool:
         try:
@@ -209,6 +205,7 @@ async def test_worker_rejects_revoked_certificate(mesh: Mesh) -> None:
     await async_wait_for(is_rejected, "the worker to reject the certificate")
     events = await async_wait_for(lambda: mesh.driver.received(NodeEvent))
     assert [event.kind for event in events] == ["certificate-rejected"] * len(events), events
+    assert events[0].data == {"cluster": "ada", "peer": "n2"}
 
 
 async def test_certificate_renewal(mesh: Mesh) -> None:

@@ -31,10 +31,10 @@ from computemesh.node_agent.executors.process.outcomes import (
     describe_exit,
 )
 from computemesh.node_agent.logs import OutputLog
-from computemesh.node_agent.monitor.accounting import ProcessAccounting, TrackedProcess, select_oom_victim
+from computemesh.node_agent.monitor.accounting import ProcessAccounting, TrackedProcess
 from computemesh.node_agent.monitor.sampler import cpu_percent
 from computemesh.node_agent.platforms.base import ProcessStats
-from computemesh.node_agent.resources.allocation import parse_cpu_share, parse_memory_limit
+from computemesh.node_agent.resources.capacity import parse_cpu_share, parse_memory_limit
 from computemesh.node_agent.status import StatusSnapshot, format_status
 
 OUTCOMES = st.one_of(
@@ -176,14 +176,6 @@ def test_cpu_percent_range(before: float, after: float, seconds: float, cores: i
     assert 0 <= cpu_percent(before, after, seconds, cores) <= 100
 
 
-def test_shared_pages_count_once() -> None:
-    members = [member(1, memory=80), member(2, memory=70), member(3, memory=60)]
-    assert select_oom_victim(members, 210, lambda _pid: 0) is None
-    assert select_oom_victim(members, 100, {1: 50, 2: 20, 3: 30}.get) is None
-    assert select_oom_victim(members, 90, {1: 50, 2: 20, 3: 30}.get) == (members[0], 100)
-    assert select_oom_victim(members, 90, lambda _pid: None) == (members[0], 210)
-
-
 @given(st.floats(0.001, 1), st.lists(st.floats(0.001, 1), min_size=1))
 def test_smoothed_round_trip_range(first: float, rest: list[float]) -> None:
     mean = update_moving_average(0.0, first)
@@ -197,25 +189,27 @@ def test_smoothed_round_trip_range(first: float, rest: list[float]) -> None:
     ("status", "text"),
     [
         (
-            StatusSnapshot("laptop-7", "10.0.0.1:8790", True, True, HarvestState.AVAILABLE, 2, 12.2, 0.0031),
-            "laptop-7 · available · driver 10.0.0.1:8790 · 2 tasks · CPU 12 % · rtt 3 ms",
+            StatusSnapshot("laptop-7", "10.0.0.1:8790", True, ("ada", "bob"), HarvestState.AVAILABLE, 2, 12.2, 0.0031),
+            "laptop-7 · available · driver 10.0.0.1:8790 · 2 tasks (ada, bob) · CPU 12 % · rtt 3 ms",
         ),
         (
-            StatusSnapshot("laptop-7", "10.0.0.1:8790", True, True, HarvestState.IN_USE, 1, 0.0, 0.0002),
+            StatusSnapshot("laptop-7", "10.0.0.1:8790", True, (), HarvestState.IN_USE, 1, 0.0, 0.0002),
             "laptop-7 · in-use · driver 10.0.0.1:8790 · 1 task · CPU 0 % · rtt <1 ms",
         ),
         (
-            StatusSnapshot("laptop-7", "10.0.0.1:8790", True, False, HarvestState.AVAILABLE, 0, 0.0, 0.0),
-            "laptop-7 · starting worker · driver 10.0.0.1:8790 · 0 tasks · CPU 0 % · rtt –",
+            StatusSnapshot(
+                "laptop-7", "10.0.0.1:8790", True, (), HarvestState.BLOCKED_BY_POLICY, 0, 0.0, 0.0, (), "no sandbox"
+            ),
+            "laptop-7 · no sandbox · driver 10.0.0.1:8790 · 0 tasks · CPU 0 % · rtt –",
         ),
         (
             StatusSnapshot(
-                "laptop-7", "10.0.0.1:8790", True, True, HarvestState.AVAILABLE, 0, 0.0, 0.003, ("is cordoned",)
+                "laptop-7", "10.0.0.1:8790", True, (), HarvestState.AVAILABLE, 0, 0.0, 0.003, ("is cordoned",)
             ),
             "laptop-7 · unschedulable (is cordoned) · driver 10.0.0.1:8790 · 0 tasks · CPU 0 % · rtt 3 ms",
         ),
         (
-            StatusSnapshot("laptop-7", "10.0.0.1:8790", False, True, HarvestState.AVAILABLE, 2, 12.0, 0.003),
+            StatusSnapshot("laptop-7", "10.0.0.1:8790", False, (), HarvestState.AVAILABLE, 2, 12.0, 0.003),
             "laptop-7 · connecting to the driver at 10.0.0.1:8790",
         ),
     ],

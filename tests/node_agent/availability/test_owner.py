@@ -169,7 +169,7 @@ async def test_eviction_reschedules_task(mesh: Mesh, display: str, tmp_path: Pat
         heartbeat for heartbeat in mesh.driver.received(Heartbeat) if heartbeat.harvest is HarvestState.EVICTING
     ]
     assert evicting
-    assert evicting[-1].worker == "", "the driver was notified before the worker exited"
+    assert evicting[-1].allocations == (), "the driver was notified before the worker exited"
     # After one idle second, the node starts a new worker.
     await async_wait_for(lambda: node_state(mesh) is HarvestState.AVAILABLE, "the node to be available")
     await async_wait_for(lambda: len(mesh.scheduler.workers) == 2, "a new worker")

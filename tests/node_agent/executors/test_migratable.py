@@ -183,14 +183,14 @@ def test_channel_resumes_mid_frame(tmp_path: Path) -> None:
     worker.send(FrameKind.RUN, [b"x" * 200_000])
     half = memoryview(bytearray(7))
     assert task.recv_into(half) == 7, "the frame is partially read"
-    worker.send(FrameKind.CREDENTIALS, [b"1"])
+    worker.send(FrameKind.CHECKPOINT_SAVED, [b"1"])
     (tmp_path / "in" / ".000000000003").write_bytes(b"partial frame")
     write_frame(task, FrameKind.EMIT, [b"a"])
     assert read_frame(worker).parts == (b"a",)
     worker.close()
     next_worker = WorkerFileChannel(tmp_path, lambda: False)
     assert read_frame(next_worker).parts == (b"a",), "uncommitted frames are replayed"
-    next_worker.send(FrameKind.CREDENTIALS, [b"2"])
+    next_worker.send(FrameKind.CHECKPOINT_SAVED, [b"2"])
     rest = memoryview(bytearray(200_006))
     while rest:
         rest = rest[task.recv_into(rest) :]

@@ -35,7 +35,7 @@ from computemesh.node_agent.platforms.base import make_terminal_source
 from computemesh.node_agent.platforms.linux.desktop import LogindSource
 from computemesh.node_agent.platforms.linux.x11 import X11Source
 from computemesh.node_agent.platforms.processes import get_peak_memory, get_usage, kill_tree, list_children
-from computemesh.node_agent.resources.allocation import parse_cpu_share
+from computemesh.node_agent.resources.capacity import parse_cpu_share
 from computemesh.node_agent.resources.cpu import duty_cycle
 from computemesh.testing import async_wait_for, wait_for
 from computemesh.testing.waiting import DEFAULT_TIMEOUT

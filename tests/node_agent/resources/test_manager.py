@@ -17,9 +17,10 @@ import psutil
 import pytest
 
 from computemesh.node_agent.monitor.accounting import ProcessAccounting, sample_tree
-from computemesh.node_agent.resources.allocation import Allocation, CpuShare
+from computemesh.node_agent.resources.capacity import Capacity, CpuShare
 from computemesh.node_agent.resources.manager import ResourceManager
 from computemesh.node_agent.resources.sandbox import select_sandbox
+from computemesh.node_agent.resources.tree import ProcessTree
 from computemesh.protocol.base import NodeEvent
 from computemesh.sandbox.layers import Layer
 from computemesh.testing import async_wait_for
@@ -34,20 +35,22 @@ def events() -> list[NodeEvent]:
 
 
 @pytest.fixture(params=[Layer.BUBBLEWRAP, Layer.LANDLOCK])
-def manager(request: pytest.FixtureRequest, tmp_path: Path, events: list[NodeEvent]) -> ResourceManager:
+def tree(request: pytest.FixtureRequest, tmp_path: Path, events: list[NodeEvent]) -> ProcessTree:
     if request.param not in available_sandboxes():
         pytest.skip(f"{request.param} is unavailable")
     with dask.config.set(
         {"computemesh.agent.sandbox": str(request.param), "computemesh.agent.task-limits.disk": "1MB"}
     ):
         sandbox = select_sandbox(tmp_path, 1 << 30)
-    allocation = Allocation(CpuShare(1, 1.0, threads=3), 1 << 30)
+    capacity = Capacity(CpuShare(1, 1.0, threads=3), 1 << 30)
     cgroup = f"computemesh-test-{os.getpid()}"
-    return ResourceManager("n1", cgroup, sandbox, allocation, True, ProcessAccounting(), events.append)
+    resources = ResourceManager("n1", cgroup, sandbox, capacity, True, ProcessAccounting(), events.append)
+    resources.resume()
+    return resources.add_tree("ada", sandbox)
 
 
 @asynccontextmanager
-async def shell(manager: ResourceManager, script: str) -> AsyncIterator[tuple[asyncio.Task[int], list[str]]]:
+async def shell(tree: ProcessTree, script: str) -> AsyncIterator[tuple[asyncio.Task[int], list[str]]]:
     """Run a script until it prints. Yield the task that returns its exit code, and its growing output."""
     lines: list[str] = []
 
@@ -56,8 +59,8 @@ async def shell(manager: ResourceManager, script: str) -> AsyncIterator[tuple[as
         while line := await process.stdout.readline():
             lines.append(line.decode().strip())
 
-    manager.prepare()
-    run = asyncio.create_task(manager.run(["sh", "-c", script], communicate))
+    tree.prepare()
+    run = asyncio.create_task(tree.run(["sh", "-c", script], communicate))
     try:
         await async_wait_for(lambda: lines or run.done(), "the script to start")
         yield run, lines
@@ -66,7 +69,7 @@ async def shell(manager: ResourceManager, script: str) -> AsyncIterator[tuple[as
         await asyncio.wait([run])
 
 
-async def test_command_is_sandboxed(manager: ResourceManager, tmp_path: Path) -> None:
+async def test_command_is_sandboxed(tree: ProcessTree, tmp_path: Path) -> None:
     (tmp_path / "node" / "secret").write_text("secret")
     script = f"""
         read line; echo $line $OMP_NUM_THREADS
@@ -74,37 +77,59 @@ async def test_command_is_sandboxed(manager: ResourceManager, tmp_path: Path) ->
         grep NoNewPrivs /proc/self/status
         touch file && exit 7
     """
-    async with shell(manager, script) as (run, lines):
+    async with shell(tree, script) as (run, lines):
         assert await run == 7
     assert lines == ["input 3", "hidden", "NoNewPrivs:\t1"]
-    assert manager.pid is None
-    assert list(manager.sandbox.work.glob("*")) == []
+    assert tree.pid is None
+    assert list(tree.sandbox.work.glob("*/")) == []
 
 
-async def test_suspend_resume_cancel(manager: ResourceManager) -> None:
-    async with shell(manager, "setsid sleep 600 & echo ready; wait"):
-        root = psutil.Process(manager.pid)
-        tree = [root, *root.children(recursive=True)]
-        manager.suspend()
-        await async_wait_for(lambda: all(process.status() == psutil.STATUS_STOPPED for process in tree))
-        manager.resume()
-        await async_wait_for(lambda: all(process.status() != psutil.STATUS_STOPPED for process in tree))
-    await async_wait_for(lambda: not any(process.is_running() for process in tree))
+async def test_suspend_resume_cancel(tree: ProcessTree) -> None:
+    async with shell(tree, "setsid sleep 600 & echo ready; wait"):
+        root = psutil.Process(tree.pid)
+        members = [root, *root.children(recursive=True)]
+        tree.resources.suspend()
+        await async_wait_for(lambda: all(process.status() == psutil.STATUS_STOPPED for process in members))
+        tree.resources.resume()
+        await async_wait_for(lambda: all(process.status() != psutil.STATUS_STOPPED for process in members))
+    await async_wait_for(lambda: not any(process.is_running() for process in members))
 
 
-async def test_memory_limit(manager: ResourceManager, events: list[NodeEvent]) -> None:
-    async with shell(manager, "echo ready; exec sleep 600") as (run, _):
-        manager.enforce(sample_tree(manager.pid), owner_present=False)
+async def test_memory_limit(tree: ProcessTree, events: list[NodeEvent]) -> None:
+    async with shell(tree, "echo ready; exec sleep 600") as (run, _):
+        tree.resources.enforce(sample_tree(tree.pid), owner_present=False)
         assert not events
-        manager.allocation = replace(manager.allocation, memory=1)
-        manager.enforce(sample_tree(manager.pid), owner_present=False)
+        tree.resources.capacity = replace(tree.resources.capacity, memory=1)
+        tree.resources.enforce(sample_tree(tree.pid), owner_present=False)
         assert await run == -signal.SIGKILL
     assert [event.kind for event in events] == ["memory-exceeded"]
 
 
-async def test_disk_limit(manager: ResourceManager, events: list[NodeEvent]) -> None:
-    async with shell(manager, "head -c 900000 /dev/urandom | tee a > b; echo ready; exec sleep 600") as (run, _):
-        limit = asyncio.create_task(manager.enforce_disk_limit())
+async def test_shared_pages_count_once(tree: ProcessTree, events: list[NodeEvent]) -> None:
+    async with shell(tree, "for i in 1 2 3 4 5 6; do sleep 600 & done; echo ready; wait"):
+        members = sample_tree(tree.pid)
+        rss = sum(member.usage.memory for member in members)
+        tree.resources.capacity = replace(tree.resources.capacity, memory=rss - 1)
+        tree.resources.enforce(members, owner_present=False)
+    assert not events
+
+
+async def test_variables_do_not_reach_launcher(tree: ProcessTree, tmp_path: Path) -> None:
+    tree.prepare()
+    home = tree.sandbox.work / "home"
+    (home / "sitecustomize.py").write_text("print(open('/proc/self/status').read().split('Seccomp:')[1][1])")
+    output = []
+
+    async def communicate(process: Process) -> None:
+        output.append(await process.stdout.read())
+
+    assert await tree.run([sys.executable, "-c", ""], communicate, {"PYTHONPATH": str(home)}) == 0
+    assert output == [b"2\n"]
+
+
+async def test_disk_limit(tree: ProcessTree, events: list[NodeEvent]) -> None:
+    async with shell(tree, "head -c 900000 /dev/urandom | tee a > b; echo ready; exec sleep 600") as (run, _):
+        limit = asyncio.create_task(tree.resources.enforce_disk_limit())
         assert await run == -signal.SIGKILL
         limit.cancel()
     assert events[0].kind == "disk-exceeded"

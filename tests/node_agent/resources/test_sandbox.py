@@ -17,8 +17,10 @@ import pytest
 import pytest_asyncio
 
 from computemesh.exceptions import ConfigurationError
+from computemesh.models.node import HarvestState
 from computemesh.node_agent.resources import sandbox as sandbox_module
 from computemesh.node_agent.resources.sandbox import select_sandbox
+from computemesh.protocol.agent import Heartbeat
 from computemesh.protocol.base import NodeEvent
 from computemesh.sandbox import landlock, scratch
 from computemesh.sandbox.layers import Layer, Sandbox, SandboxLimits, python_directories, work_directory
@@ -54,6 +56,9 @@ async def join(mesh: Mesh, layer: Layer, *options: str, **environment: str) -> t
         **{
             "HOME": str(owner_home),
             "OWNERS_TOKEN": SECRET,
+            "FTP_PROXY": "http://proxy:3128",
+            "LICENSE": "27000@server",
+            "DASK_COMPUTEMESH__AGENT__TASK_VARIABLES": "['LICENSE']",
             "DASK_COMPUTEMESH__AGENT__SANDBOX": layer,
             **environment,
         },
@@ -123,9 +128,6 @@ async def test_attacks_are_denied(confined: Confined, executor: str) -> None:
         # Inside the sandbox, this path is in the tasks' private /tmp.
         results.pop("writes the agent's home")
         assert not (agent.home / "planted").exists()
-    if executor == "default":
-        # A task in a thread shares the worker's memory, which contains the key.
-        results.pop("node key", None)
     assert {name: value for name, value in results.items() if value != DENIED} == {}
     assert worker.is_running()
 
@@ -198,7 +200,7 @@ async def test_shutdown_removes_task_files(mesh: Mesh) -> None:
     await mesh.wait_for_worker(agent)
     await mesh.submit(hostile.run_ordinary_task, str(mesh.directory / "shared"))
     await mesh.submit(hostile.write_file, "/tmp", executor="default")
-    assert (agent.home / "work" / "tmp" / "planted").exists()
+    assert list(agent.home.glob("work/*/tmp/planted"))
     agent.process.terminate()
     assert (await agent.wait())[0] == 0
     assert list((agent.home / "work").iterdir()) == []
@@ -232,8 +234,50 @@ async def test_disk_limit_kills_largest_task(mesh: Mesh) -> None:
     assert "Killed the largest task" in events[0].text
     assert worker.is_running()
     await async_wait_for(
-        lambda: sum(scratch.usage(agent.home / "work").values()) < 50_000_000, "the files to be deleted"
+        lambda: scratch.directory_size(str(agent.home / "work")) < 50_000_000, "the files to be deleted"
     )
+
+
+@pytest.mark.parametrize("confined", LAYERS, indirect=True)
+@pytest.mark.asyncio(loop_scope="module")
+async def test_tasks_inherit_chosen_variables(confined: Confined) -> None:
+    mesh, _, agent, _ = confined
+    await mesh.wait_for_worker(agent)
+    values = await mesh.submit(lambda: [os.environ.get(name) for name in ("FTP_PROXY", "LICENSE", "OWNERS_TOKEN")])
+    assert values == ["http://proxy:3128", "27000@server", None]
+
+
+@pytest.mark.parametrize("confined", [Layer.BUBBLEWRAP], indirect=True)
+@pytest.mark.asyncio(loop_scope="module")
+async def test_tasks_have_passwd_entry(confined: Confined) -> None:
+    import pwd
+
+    mesh, _, agent, _ = confined
+    await mesh.wait_for_worker(agent)
+    entry, home = await mesh.submit(lambda: (tuple(pwd.getpwuid(os.getuid())), os.environ["HOME"]))
+    assert (entry[0], entry[5]) == ("computemesh", home)
+
+
+NO_FILE_ISOLATION = """
+from computemesh.sandbox import selection
+selection.detect_support = lambda: selection.SandboxSupport(False, False, "", 0, False)
+"""
+
+
+async def test_unsandboxed_node_needs_opt_in(mesh: Mesh) -> None:
+    settings = {"setup": NO_FILE_ISOLATION, "DASK_COMPUTEMESH__AGENT__ALLOW_UNSANDBOXED": "False"}
+    agent = await mesh.join("n1", "--plain-logs", "--dedicated", **settings)
+    await async_wait_for(lambda: mesh.driver.received(Heartbeat))
+    mesh.driver.allocate()
+    await async_wait_for(lambda: mesh.statuses() and mesh.driver.received(Heartbeat)[-1].samples)
+    heartbeat = mesh.driver.received(Heartbeat)[-1]
+    assert heartbeat.harvest is HarvestState.BLOCKED_BY_POLICY
+    assert "mesh join --allow-unsandboxed" in heartbeat.reason
+    assert agent.scan_tree() == []
+    agent.process.terminate()
+    await agent.wait()
+    await mesh.join("n1", "--plain-logs", "--allow-unsandboxed", **settings)
+    assert await mesh.submit(lambda: 7) == 7
 
 
 async def test_configured_layer_has_no_fallback(mesh: Mesh) -> None:
@@ -245,16 +289,13 @@ async def test_configured_layer_has_no_fallback(mesh: Mesh) -> None:
 
 
 async def test_worker_gets_renewed_certificate(mesh: Mesh) -> None:
-    mesh.driver.node(mesh.homes / "n1", "n1", age=3000.0, valid_for=5000.0)  # due for renewal
     agent, _ = await join(mesh, Layer.BUBBLEWRAP)
-    await mesh.wait_for_worker(agent)
-    await async_wait_for(lambda: mesh.driver.renewals, "the renewal")
-    certificate = (agent.home / "node" / "own.crt").read_bytes
-    worker_identity = agent.home / "work" / "worker" / "identity"
-    await async_wait_for(
-        lambda: (worker_identity / "own.crt").read_bytes() == certificate(), "the worker to get the certificate"
-    )
-    assert (worker_identity / "own.key").is_symlink()
+    worker = await mesh.wait_for_worker(agent)
+    renewal = mesh.driver.clusters["ada"].configure("n1")
+    mesh.driver.send(renewal)
+    (file,) = agent.home.glob("work/*/worker/cluster/own.pem")
+    await async_wait_for(lambda: renewal.credentials.certificate in file.read_text(), "the new certificate")
+    assert worker.is_running()
     assert await mesh.submit(lambda: 7) == 7
 
 
@@ -387,8 +428,6 @@ def test_disk_usage_includes_hidden_files(tmp_path: Path) -> None:
     used = scratch.usage(tmp_path)
     assert used["tasks/12"] >= 100_000
     assert used["tmp"] == 0
-    assert scratch.largest_over_limit(used, 50_000) == "tasks/12"
-    assert scratch.largest_over_limit(used, 200_000) is None
     scratch.remove(tmp_path)
     assert list(tmp_path.iterdir()) == []
     assert scratch.find_host_pid(os.getpid(), [1, os.getpid()]) == os.getpid()

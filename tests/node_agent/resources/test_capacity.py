@@ -7,15 +7,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from computemesh.models.node import GpuInfo, NodeInfo
-from computemesh.node_agent.resources.allocation import Allocation, apply_policy, parse_cpu_share
+from computemesh.node_agent.resources.capacity import Capacity, apply_policy, parse_cpu_share
 from computemesh.policy.model import Policy
 
 TOTAL = 32 * 10**9
 
 
-def whole_machine(cores: int = 8, gpus: int = 2) -> tuple[Allocation, NodeInfo]:
+def whole_machine(cores: int = 8, gpus: int = 2) -> tuple[Capacity, NodeInfo]:
     info = NodeInfo("n", cores=cores, ram=TOTAL, core_speed=3.0, gpus=(GpuInfo("test", 10**10),) * gpus)
-    return Allocation(parse_cpu_share(cores, "", None), TOTAL), info
+    return Capacity(parse_cpu_share(cores, "", None), TOTAL), info
 
 
 def test_policy_limits_each_resource():
@@ -36,12 +36,12 @@ def test_partial_core_lowers_speed():
 
 
 def test_lower_join_options_win():
-    maximum = Allocation(parse_cpu_share(8, "25%", None), 10**9), NodeInfo("n", cores=2, ram=10**9, core_speed=3.0)
+    maximum = Capacity(parse_cpu_share(8, "25%", None), 10**9), NodeInfo("n", cores=2, ram=10**9, core_speed=3.0)
     assert apply_policy(*maximum, Policy(), TOTAL) == maximum
 
 
 def test_extra_threads_kept_at_full_share():
-    maximum = Allocation(parse_cpu_share(2, "", 6), 10**9), NodeInfo("n", cores=6, ram=10**9, core_speed=1.0)
+    maximum = Capacity(parse_cpu_share(2, "", 6), 10**9), NodeInfo("n", cores=6, ram=10**9, core_speed=1.0)
     assert apply_policy(*maximum, Policy(), TOTAL) == maximum
     assert apply_policy(*maximum, Policy(cpu=50), TOTAL)[0].cpu.threads == 1
 
