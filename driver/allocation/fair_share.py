@@ -19,7 +19,7 @@ from computemesh.driver.allocation.node_sets import NodeSet, iterate
 HYSTERESIS_FRACTION = 0.1
 HYSTERESIS_SLOT_SECONDS = 1.0
 """A holder keeps a contested slot until its usage exceeds the other user's by this fraction plus this amount."""
-MAX_PASSES = 8
+MAX_PASSES = 12
 SEARCH_BUDGET = 8000
 """Number of unsuitable nodes that a round examines. Each user has an equal part, and cannot exhaust another's."""
 _MIN_SEARCH_BUDGET = 16
@@ -28,6 +28,7 @@ _SHARE_UNITS = 1e14
 
 Rank = tuple[int, int, float]
 """The order in which tasks of different users deserve resources. The lowest rank comes first."""
+_FIRST_RANK: Rank = (-UNLIMITED, 0, 0.0)
 
 
 class FairShare:
@@ -39,6 +40,7 @@ class FairShare:
         self._priorities = sorted({cluster.priority for cluster in ledger.clusters if cluster.groups})
         self._groups = sorted(ledger.iterate_groups(), key=attrgetter("width"), reverse=True)
         self._budgets = {user: max(_MIN_SEARCH_BUDGET, SEARCH_BUDGET // len(self._users)) for user in self._users}
+        self._last_ranks: dict[User, tuple[int, Rank]] = {}
         self._full: dict[Group, NodeSet] = {}
         """The nodes on which a group did not fit during this pass, although they have a free slot."""
         demand = sum(group.pending * group.size[0] for group in self._groups if group.eligible)
@@ -62,9 +64,16 @@ class FairShare:
         for cluster in clusters:
             for group in cluster.groups:
                 self._keep(group, cluster.held)
-        for _ in range(MAX_PASSES):
-            if not self._run_pass():
-                break
+        # With tasks of mixed sizes, improvements can form a cycle. Stopping at the first repeated state lets the next
+        # round end where it starts.
+        states: list[list[dict[Group, int]]] = []
+        while len(states) < MAX_PASSES and self._ledger.grants not in states:
+            states.append([grants.copy() for grants in self._ledger.grants])
+            if self._run_pass(self._serve):
+                self._run_pass(self._fill)
+
+    def _serve(self, group: Group) -> bool:
+        return self._fill(group) or self._preempt(group) or self._relocate(group)
 
     def _keep(self, group: Group, limits: Mapping[int, int]) -> None:
         """Grant held slots again, to at most `limits[node]` tasks on each node. Busy slots come first."""
@@ -83,7 +92,7 @@ class FairShare:
                     ledger.grant(group, node, tasks)
                     left[node] -= tasks
 
-    def _run_pass(self) -> bool:
+    def _run_pass(self, serve: Callable[[Group], bool]) -> bool:
         """Serve users in order of rank until each is satisfied or blocked. Return whether anything changed."""
         self._full.clear()
         queues = {
@@ -106,9 +115,7 @@ class FairShare:
         while heap:
             _, name, group = heapq.heappop(heap)
             # A group that lost tasks since its last turn waits for the next pass, so that each pass ends.
-            served = group.pending <= pending.get(group, UNLIMITED) and (
-                self._fill(group) or self._preempt(group) or self._relocate(group)
-            )
+            served = group.pending <= pending.get(group, UNLIMITED) and serve(group)
             if served:
                 pending[group] = group.pending
             if not (served and group.pending):
@@ -133,6 +140,15 @@ class FairShare:
         margin = (high - low) / 1000
         share = min(max(usage * self._usage_scale, low + margin), high - margin)
         return -group.cluster.priority, int(share * _SHARE_UNITS + 0.5), usage
+
+    def _get_last_rank(self, user: User) -> Rank:
+        """Return the rank of the user's least deserving grant, ignoring GPUs."""
+        changes, rank = self._last_ranks.get(user, (-1, _FIRST_RANK))
+        if changes != user.changes:
+            ranks = (self._get_rank(group, 0, False, holder=True) for group in _iterate_grants(user))
+            rank = max(ranks, default=_FIRST_RANK)
+            self._last_ranks[user] = user.changes, rank
+        return rank
 
     def _get_deficit(self, user: User) -> int:
         """Return an estimate of the slots that a user lacks. It is negative for a user above the fair share."""
@@ -237,12 +253,15 @@ class FairShare:
             else:
                 users = self._users
                 users.sort(key=attrgetter("share"), reverse=True)
-            share = self._get_rank(group, 1, False)[1] / _SHARE_UNITS
+            rank = self._get_rank(group, 1, False)
+            share = rank[1] / _SHARE_UNITS
             for priority in self._priorities:
                 for other in users if priority <= cluster.priority else ():
                     if not other.used[2] if gpus else priority == cluster.priority and other.share < share:
                         break
-                    for victim in _iterate_grants(other) if other is not user else ():
+                    if other is user or (not gpus and rank >= self._get_last_rank(other)):
+                        continue
+                    for victim in _iterate_grants(other):
                         if (
                             victim.cluster.priority == priority
                             and (victim.size[2] or not gpus)
@@ -298,10 +317,9 @@ class FairShare:
     def _take(self, group: Group, node: int, tasks: int, preferred: Group) -> bool:
         """Release outranked grants until `tasks` tasks fit on `node`. After a failure, the caller must roll back."""
         ledger, user = self._ledger, group.cluster.user
-        others = sorted(
-            ledger.grants[node],
-            key=lambda other: (other is not preferred, other.cluster.priority, -other.cluster.user.share),
-        )
+        others = list(ledger.grants[node])
+        if len(others) > 1:
+            others.sort(key=lambda other: (other is not preferred, other.cluster.priority, -other.cluster.user.share))
         for victim in others:
             held = ledger.grants[node][victim]
             lost = min(held, _count_to_release(group, tasks, victim, ledger.free[node]))
@@ -331,11 +349,7 @@ class FairShare:
         ledger, user = self._ledger, group.cluster.user
         if group.width == self._groups[0].width:
             return False
-        offered = [
-            own
-            for own in _iterate_grants(user)
-            if own.width > group.width and own.cluster.priority <= group.cluster.priority
-        ]
+        offered = [own for own in _iterate_grants(user) if own.width > group.width and self._outranks(group, 1, own, 1)]
         outside = ledger.available
         for own in offered:
             outside |= own.placed
@@ -379,8 +393,8 @@ class FairShare:
         for target in islice(iterate(free & other.cluster.workers, free, targets), _MIN_SEARCH_BUDGET):
             if not other.candidates & ledger.index.bits[target]:
                 continue
-            for own in offered:
-                held = ledger.grants[target].get(own, 0) if own is not other else 0
+            for own in offered if other.cluster.user is not user else ():
+                held = ledger.grants[target].get(own, 0)
                 if lost := min(held, _count_to_release(other, moving, own, ledger.free[target])):
                     ledger.grant(own, target, -lost)
                     exchanged = True
@@ -424,6 +438,8 @@ def _iterate_grants(user: User) -> Iterator[Group]:
 
 def _count_to_release(group: Group, tasks: int, victim: Group, available: list[int]) -> int:
     """Return how many of the victim's tasks cover the resources that `tasks` tasks of `group` lack in `available`."""
+    if group.tier == 2:
+        return max(0, -((available[0] - tasks * group.size[0]) // victim.size[0]))
     count = 0
     for needed, released, free in zip(group.size, victim.size, available, strict=True):
         if released and (lacking := tasks * needed - free) > 0:

@@ -56,6 +56,8 @@ class User:
     """The larger of the user's fractions of all slots and of all memory, divided by the weight."""
     clusters: list[Cluster] = field(default_factory=list)
     listed_nodes: int = 0
+    changes: int = 0
+    """Number of changes to the user's grants, for invalidating caches."""
 
 
 @dataclass(eq=False, slots=True)
@@ -196,6 +198,7 @@ class Ledger:
         for tier in range(group.tier, 3):
             user.tier_slots[tier] += slots
         user.share = max(user.used[0] * self._scales[0], user.used[1] * self._scales[1]) / user.quota.weight
+        user.changes += 1
         group.pending -= tasks
         if group not in grants:
             grants[group] = 0
