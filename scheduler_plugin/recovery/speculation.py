@@ -56,8 +56,10 @@ class SpeculationConfig:
 
 def is_straggler(elapsed: float, runtimes: Iterable[float], thresholds: SpeculationConfig) -> bool:
     """Return whether `elapsed` seconds is unusually long compared with the `runtimes` of similar tasks."""
+    if elapsed <= thresholds.min_runtime:
+        return False
     samples = tuple(runtimes)
-    return len(samples) >= MIN_SAMPLES and elapsed > max(thresholds.min_runtime, thresholds.factor * median(samples))
+    return len(samples) >= MIN_SAMPLES and elapsed > thresholds.factor * median(samples)
 
 
 class SpeculationPolicy:

@@ -71,6 +71,16 @@ async def test_replicas_request_other_nodes():
         await async_wait_for(lambda: cluster.report().demand == expected)
 
 
+async def test_straggler_requests_another_node():
+    latch("latch")
+    config = {"computemesh__speculation__all_tasks": True, "computemesh__speculation__min_runtime": "10ms"}
+    async with mesh("a", nodes=(node("a", slots=1), node("b", slots=0)), **config) as cluster:
+        for _ in range(3):
+            cluster.plugin.recovery.speculation.record_runtime("held", 0.001)
+        _future = cluster.client.submit(held)
+        await async_wait_for(lambda: cluster.report().demand == (Demand(1), Demand(1, nodes=("b",))))
+
+
 async def test_draining_last_worker_requests_recipient():
     async with mesh("a", nodes=(node("a", slots=2), node("b", slots=0))) as cluster:
         _data = await cluster.client.scatter(1)
