@@ -15,6 +15,7 @@ STATE_CHANGES = frozenset({
     "node-enrolled", "node-removed", "node-info-updated", "node-labeled", "node-availability-ended",
     "cluster-started", "cluster-updated", "cluster-stopped", "allocation-started", "allocation-ended",
     "node-cordoned", "node-uncordoned", "node-draining", "node-drained", "quota-updated",
+    "environment-created", "environment-removed", "library-installed", "library-uninstalled",
 })
 """Kinds that change the cluster state. All others are informational."""
 DRIVER_EVENTS = frozenset({
@@ -26,7 +27,9 @@ DRIVER_EVENTS = frozenset({
     "task-stopped", "task-killed", "task-paused", "task-throttled", "task-resumed", "migration-requested",
     "upgrade-started", "upgrade-finished", "upgrade-declined", "upgrade-failed",
 })
-SECURITY_EVENTS = frozenset({"certificate-rejected", "connection-rejected", "operation-rejected", "pickle-rejected"})
+SECURITY_EVENTS = frozenset({"certificate-rejected", "connection-rejected"})
+RETIRED_KINDS = frozenset({"operation-rejected", "pickle-rejected"})
+"""Kinds that only the journals of earlier versions contain."""
 SCHEDULER_EVENTS = SECURITY_EVENTS | {
     "tasks-lost", "tasks-rescheduled", "tasks-unschedulable", "task-abandoned", "quorum-mismatch", "events-dropped",
     "migration-completed", "migration-failed", "checkpoint-restored", "snapshot-failed", "snapshot-restore-failed",
@@ -39,7 +42,7 @@ NODE_EVENTS = SECURITY_EVENTS | {
 # fmt: on
 REPORTED_KINDS = SCHEDULER_EVENTS | NODE_EVENTS | {"node-event", "worker-joined", "worker-left", "worker-unreachable"}
 """Kinds that a node, a scheduler or a worker can cause at any rate."""
-KNOWN_KINDS = STATE_CHANGES | DRIVER_EVENTS | SCHEDULER_EVENTS | NODE_EVENTS
+KNOWN_KINDS = STATE_CHANGES | DRIVER_EVENTS | SCHEDULER_EVENTS | NODE_EVENTS | RETIRED_KINDS
 
 _KIND_PATTERN = re.compile(r"[a-z0-9-]{1,64}")
 _RESERVED_KEYS = frozenset({"self", "kind", "text", "node", "actor"})

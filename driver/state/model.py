@@ -13,6 +13,7 @@ from computemesh.driver.state.errors import IncompatibleSchemaError
 from computemesh.driver.state.event_kinds import KNOWN_KINDS, STATE_CHANGES
 from computemesh.models.clusters import ClusterOptions
 from computemesh.models.environment import EnvironmentSpec
+from computemesh.models.libraries import NamedEnvironment, Rollout
 from computemesh.models.node import RELIABILITY_HALF_LIFE, NodeInfo, Reliability
 from computemesh.models.quota import QuotaOverrides
 from computemesh.protocol.codec import from_builtins, to_builtins
@@ -133,6 +134,9 @@ class ClusterState:
         """The nodes on which each cluster has an allocation."""
         self.quotas: dict[str, QuotaOverrides] = {}
         """The quota fields that administrators have set, by user. The default is stored under ``*``."""
+        self.environments: dict[str, dict[str, NamedEnvironment]] = {}
+        """Named environments by owner and name. The shared ones are stored under ``*``."""
+        self.rollouts: tuple[Rollout, ...] = ()
 
     def apply(self, record: JournalRecord) -> None:
         """Apply a record. Raise `IncompatibleSchemaError` for an unknown kind, since it could be a revocation."""
@@ -190,6 +194,8 @@ class ClusterState:
             "clusters": to_builtins(self.clusters),
             "allocations": {cluster: sorted(nodes) for cluster, nodes in self.allocations.items()},
             "quotas": {user: dict(overrides) for user, overrides in self.quotas.items()},
+            "environments": to_builtins(self.environments),
+            "rollouts": [to_builtins(rollout) for rollout in self.rollouts],
         }
 
     def restore(self, snapshot: dict[str, Any]) -> None:
@@ -206,6 +212,8 @@ class ClusterState:
         self.clusters = from_builtins(snapshot.get("clusters", {}), dict[str, ClusterRecord])
         self.allocations = from_builtins(snapshot.get("allocations", {}), dict[str, set[str]])
         self.quotas = {user: dict(overrides) for user, overrides in snapshot.get("quotas", {}).items()}
+        self.environments = from_builtins(snapshot.get("environments", {}), dict[str, dict[str, NamedEnvironment]])
+        self.rollouts = from_builtins(snapshot.get("rollouts", ()), tuple[Rollout, ...])
 
     # One handler for each kind in STATE_CHANGES.
 
@@ -251,6 +259,22 @@ class ClusterState:
         else:
             self.quotas.pop(record.data["user"], None)
 
+    def _on_environment_created(self, record: JournalRecord) -> None:
+        environment = from_builtins(record.data["record"], NamedEnvironment)
+        self.environments.setdefault(record.data["owner"], {})[environment.name] = environment
+
+    def _on_environment_removed(self, record: JournalRecord) -> None:
+        self.environments.get(record.data["owner"], {}).pop(record.data["environment"], None)
+
+    def _on_library_installed(self, record: JournalRecord) -> None:
+        added = from_builtins(record.data["rollouts"], tuple[Rollout, ...])
+        rollouts = {rollout.key: rollout for rollout in (*self.rollouts, *added)}
+        self.rollouts = tuple(rollouts[key] for key in sorted(rollouts))
+
+    def _on_library_uninstalled(self, record: JournalRecord) -> None:
+        keys = {rollout.key for rollout in from_builtins(record.data["rollouts"], tuple[Rollout, ...])}
+        self.rollouts = tuple(rollout for rollout in self.rollouts if rollout.key not in keys)
+
     def _on_node_enrolled(self, record: JournalRecord) -> None:
         previous = self.nodes.get(record.node)
         self.nodes[record.node] = EnrolledNode(
@@ -265,6 +289,7 @@ class ClusterState:
 
     def _on_node_removed(self, record: JournalRecord) -> None:
         self.nodes.pop(record.node, None)
+        self.rollouts = tuple(rollout for rollout in self.rollouts if rollout.node != record.node)
         for cluster in self.clusters.values():
             cluster.revoked_nodes[record.node] = record.time
             self.allocations[cluster.id].discard(record.node)

@@ -26,7 +26,7 @@ def send_from_scheduler(cluster, events):
 
     with cluster.dask_client() as client:
         client.run_on_scheduler(send)
-    wait_for(lambda: cluster.events("pickle-rejected"), "the last event")
+    wait_for(lambda: cluster.events("certificate-rejected"), "the last event")
 
 
 def send_from_node(cluster, events):
@@ -43,7 +43,7 @@ def send_from_node(cluster, events):
         await connection.write_message(encode(Hello(version=PROTOCOL_VERSION, incarnation=1, info=info)))
         for kind, data in events:
             await connection.write_message(encode(NodeEvent(kind=kind, text="forged", data=data)))
-        await async_wait_for(lambda: cluster.events("pickle-rejected"), "the last event")
+        await async_wait_for(lambda: cluster.events("certificate-rejected"), "the last event")
         connection.close()
         while await connection.read_message():
             pass
@@ -57,7 +57,7 @@ def test_forged_token_is_dropped(cluster, send):
     events = [
         (kind, {"token": to_builtins(token)}) for kind in ("token-created", "token_created", "certificate-issued")
     ]
-    send(cluster, [*events, ("connection-rejected", {"kind": "x"}), ("pickle-rejected", {})])
-    assert [event["kind"] for event in cluster.events() if "forged" in event["text"]] == ["pickle-rejected"]
+    send(cluster, [*events, ("connection-rejected", {"kind": "x"}), ("certificate-rejected", {})])
+    assert [event["kind"] for event in cluster.events() if "forged" in event["text"]] == ["certificate-rejected"]
     with pytest.raises(DriverError, match="token"):
         enroll(cluster.address, cluster.api.status().mesh, secret, cluster.directory / "ghost")

@@ -15,10 +15,10 @@ all_sources = pytest.mark.parametrize("resolve", [resolve_node_kind, resolve_sch
 
 
 @all_sources
-@pytest.mark.parametrize(("depth", "expected"), [(3, "pickle-rejected"), (200, None)])
+@pytest.mark.parametrize(("depth", "expected"), [(3, "certificate-rejected"), (200, None)])
 def test_nesting_is_limited(resolve, depth, expected):
     data = json.loads('{"a":[' * depth + "]}" * depth)
-    assert resolve("pickle-rejected", data) == expected
+    assert resolve("certificate-rejected", data) == expected
 
 
 @all_sources
@@ -36,7 +36,7 @@ def test_reported_events_can_be_replayed(resolve, tmp_path):
 
 @all_sources
 def test_actor_cannot_be_forged(resolve):
-    assert resolve("pickle-rejected", {"actor": "alice"}) is None
+    assert resolve("certificate-rejected", {"actor": "alice"}) is None
 
 
 def test_node_cannot_report_driver_records():
