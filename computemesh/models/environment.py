@@ -37,6 +37,8 @@ class EnvironmentSpec:
     """Sorted by name."""
     platform: str = ""
     """The platform on which `packages` includes all dependencies, such as ``linux-x86_64``. Empty if unknown."""
+    excluded: tuple[str, ...] = ()
+    """Names that a node must not install when it adds the dependencies of its own platform."""
 
     @property
     def digest(self) -> str:
