@@ -209,7 +209,8 @@ def measure_recovery(
 
 
 def count_migration_targets(dask_scheduler: Any = None) -> int:
-    return sum(node.accepts_migrations for node in dask_scheduler.plugins["computemesh"].registry.nodes.values())
+    nodes = dask_scheduler.plugins["computemesh"].registry.nodes.values()
+    return sum(node.accepts_migrations for node in nodes if node.worker)
 
 
 def run(quick: bool) -> list[Result]:

@@ -155,6 +155,7 @@ def resume_and_wait(cluster: Cluster, name: str) -> None:
             node["accepts_migrations"] and not node["unschedulable_reasons"] for node in cluster.api.get("/v1/nodes")
         )
     )
+    cluster.wait_for_workers(*cluster.nodes)
 
 
 def is_migration_idle(cluster: Cluster) -> bool:

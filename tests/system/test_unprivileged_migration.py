@@ -14,6 +14,8 @@ from typing import Any
 import psutil
 import pytest
 
+from computemesh.net.api_client import enroll
+from computemesh.node_agent.migration.helper.settings import user_directory
 from computemesh.security.credentials import HOME_VARIABLE
 from computemesh.testing import MeshHarness, run_cli, wait_for
 from tests.node_agent.migration.unprivileged_host import SHARED, Machine, start_host
@@ -23,6 +25,7 @@ pytestmark = pytest.mark.criu
 
 
 USER = 54323
+TASKS = user_directory(USER).relative_to("/")
 KEY = "5c" * 32
 NODES = ("one", "two")
 CELL = """
@@ -86,9 +89,9 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[UnprivilegedMe
 
 
 @contextmanager
-def running_cell(cluster: UnprivilegedMesh, options: str) -> Iterator[tuple[str, Path]]:
+def running_cell(cluster: UnprivilegedMesh, name: str, options: str) -> Iterator[tuple[str, Path]]:
     """Yield a running cell's key and output file. On exit, finish it and check for lost or duplicate output."""
-    release_file, output = SHARED / options.split()[0], cluster.directory / f"output{options.split()[0]}"
+    release_file, output = SHARED / name, cluster.directory / f"{name}.out"
     with output.open("w") as out:
         notebook = subprocess.Popen(
             [sys.executable, "-c", NOTEBOOK, str(release_file), options], stdout=out,
@@ -97,8 +100,8 @@ def running_cell(cluster: UnprivilegedMesh, options: str) -> Iterator[tuple[str,
     try:
         wait_for(lambda: "line 20\n" in output.read_text(), "the cell's first lines")
         yield cluster.api.get("/v1/placements?count=1")[0]["key"], output
-        for name in cluster.machines:
-            cluster.host_path(name, release_file).touch()
+        for node in cluster.machines:
+            cluster.host_path(node, release_file).touch()
         assert notebook.wait(60) == 0
     finally:
         notebook.kill()
@@ -108,9 +111,28 @@ def running_cell(cluster: UnprivilegedMesh, options: str) -> Iterator[tuple[str,
 
 
 def test_migration(cluster: UnprivilegedMesh) -> None:
-    with running_cell(cluster, "--migrate") as (key, _):
+    with running_cell(cluster, "migrate", "--migrate") as (key, _):
         result = run_cli("migrate", key, "--home", str(cluster.home))
         assert result.returncode == 0, result.stderr
+
+
+def test_worker_sees_only_own_task_directories(cluster: UnprivilegedMesh) -> None:
+    def find_visible(paths: list[str]) -> list[str]:
+        return [path for path in paths if os.access(path, os.F_OK)]
+
+    token = cluster.token("user", "eve")
+    eve = enroll(cluster.address, token["ca"], token["token"], cluster.directory / "eve" / "user", "eve")
+    with running_cell(cluster, "victim", "--migrate") as (key, _), cluster.dask_client(eve) as client:
+        node = get_attempts(cluster, key)[0]["node"]
+        root, worker = cluster.host_path(node, "/"), cluster.worker_address(node, "eve")
+        directories = {str(Path("/", path.relative_to(root))): path for path in root.glob(f"{TASKS}/*/tasks")}
+        # Both workers run under the agent's user ID. Only the victim has a migratable process.
+        unused = [name for name, path in directories.items() if not any(path.iterdir())]
+        assert (len(directories), len(unused)) == (2, 1)
+        assert client.run(find_visible, list(directories), workers=[worker]) == {worker: unused}
+    for info in cluster.api.clusters():
+        if info.user == "eve":
+            cluster.api.stop_cluster(info.id)
 
 
 def power_off(cluster: UnprivilegedMesh, name: str) -> None:
@@ -129,7 +151,7 @@ def get_attempts(cluster: UnprivilegedMesh, key: str) -> list[dict[str, Any]]:
 
 
 def test_snapshot_restore(cluster: UnprivilegedMesh) -> None:
-    with running_cell(cluster, "--checkpoint 2") as (key, output):
+    with running_cell(cluster, "snapshot", "--checkpoint 2") as (key, output):
         stores = [cluster.host_path(name, f"/home/{USER}/{name}/node/snapshots") for name in NODES]
         wait_for(lambda: all(list(store.glob("*/m-*/*/*/index")) for store in stores), "a snapshot and its replica")
         first = get_attempts(cluster, key)[0]["node"]

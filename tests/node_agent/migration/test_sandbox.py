@@ -11,6 +11,7 @@ from pathlib import Path
 import psutil
 import pytest
 
+from computemesh.exceptions import TaskDiedError
 from computemesh.node_agent.platforms.processes import is_stopped
 from computemesh.protocol.agent import Heartbeat
 from computemesh.protocol.dask_extensions import PROCESS_STARTED_OP
@@ -66,3 +67,33 @@ async def test_task_follows_agent_lifecycle(mesh: Mesh) -> None:
     warm = await async_wait_for(lambda: list_task_processes(agent), "the warm process")
     agent.process.kill()
     await async_wait_for(lambda: not any(process.is_running() for process in warm), "all processes to exit")
+
+
+def ask_scheduler() -> tuple[int, int]:
+    """Connect to the task's cluster. Return the task's PID and the number of workers."""
+    from distributed import Client
+
+    from computemesh.runtime.cluster import get_task_security
+
+    security = get_task_security()
+    with Client(security.scheduler_address, security=security, name="worker-task") as client:
+        return os.getpid(), len(client.nthreads())
+
+
+def hold_memory() -> None:
+    data = bytearray(b"x") * 900_000_000
+    time.sleep(len(data))
+
+
+async def test_task_belongs_to_allocation(mesh: Mesh) -> None:
+    mesh.scheduler.stream_handlers[PROCESS_STARTED_OP] = lambda **_message: None
+    agent = await mesh.join("n1", "--plain-logs", "--dedicated", "--threads", "1", "--memory", "800MB")
+    await mesh.wait_for_worker(agent)
+    assert await mesh.submit(ask_scheduler, migrate=True) == (2, 1)
+    with pytest.raises(TaskDiedError):
+        await mesh.submit(hold_memory, migrate=True)
+    warm = await async_wait_for(lambda: list_task_processes(agent), "the warm process")
+    stopped, mesh.driver.clusters = tuple(mesh.driver.clusters), {}
+    mesh.driver.allocate(stopped)
+    await async_wait_for(lambda: not any(process.is_running() for process in warm), "all processes to exit")
+    await async_wait_for(lambda: not list(agent.home.glob("node/migration/*")), "the credentials to be deleted")
