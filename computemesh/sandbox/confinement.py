@@ -46,6 +46,8 @@ class Confinement:
     """Whether `seccomp.deny_host_access` applies too."""
     namespaces: bool = False
     """Whether the process has its own mount, PID and IPC namespaces; used with `strict`."""
+    installs: bool = False
+    """Whether the process installs packages; used with `strict`."""
 
 
 def confine(confinement: Confinement) -> None:
@@ -75,7 +77,7 @@ def confine(confinement: Confinement) -> None:
     if confinement.seccomp:
         seccomp.deny()
         if confinement.strict:
-            seccomp.deny_host_access(confinement.namespaces)
+            seccomp.deny_host_access(confinement.namespaces, confinement.installs)
     # Block ptrace and /proc access to this process's memory, until it calls exec.
     ctypes.CDLL(None).prctl(_PR_SET_DUMPABLE, 0, 0, 0, 0)
 

@@ -52,6 +52,9 @@ _PROBE_MODULES = ("distributed", "computemesh.security.dask_tls", "computemesh.s
 class SchedulerSandbox(Sandbox):
     """A sandbox that outlives its parent. Call `with_work` before starting a process in it."""
 
+    installs: bool = False
+    """Whether the sandbox is for the build of an environment."""
+
     def with_work(self, work: Path) -> SchedulerSandbox:
         """Prepare the empty directory `work` and return a sandbox that uses it."""
         sandbox = replace(self, work=work)
@@ -71,6 +74,7 @@ class SchedulerSandbox(Sandbox):
             devices=_DEVICES,
             strict=True,  # Also apply `seccomp.deny_host_access`.
             namespaces=namespaces,
+            installs=self.installs,
         )
 
     def environment(self, parent: Mapping[str, str]) -> dict[str, str]:

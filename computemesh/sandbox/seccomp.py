@@ -106,7 +106,7 @@ def deny() -> None:
             raise OSError(-failed, "The kernel rejected the seccomp filter")
 
 
-def deny_host_access(namespaces: bool) -> None:
+def deny_host_access(namespaces: bool, installs: bool = False) -> None:
     """Add a stricter filter to that of `deny`.
 
     The process can no longer connect to Unix sockets, such as those of systemd or Docker, or leave its process group.
@@ -116,6 +116,9 @@ def deny_host_access(namespaces: bool) -> None:
     namespaces
         Whether namespaces hide the host's files and processes. If not, the filter also blocks changes to file
         metadata, and signals and resource limits for other processes.
+    installs
+        Whether blocked changes of modes and timestamps report success, without having an effect. Installers
+        otherwise fail to copy files.
 
     Raises
     ------
@@ -134,7 +137,8 @@ def deny_host_access(namespaces: bool) -> None:
             block("socketpair", _Compare(1, _SCMP_CMP_MASKED_EQ, 0xF, kind))  # 0xF is SOCK_TYPE_MASK
         if not namespaces:
             for call in (*_UNCHECKED_BY_LANDLOCK, *_UNCHECKED_SYSCALL_NUMBERS):
-                block(call)
+                ignored = installs and call in ("chmod", "fchmod", "fchmodat", _FCHMODAT2, "utimensat")
+                _add_rule(seccomp, rules, call, 0 if ignored else errno.EPERM)
             for name in ("kill", "tgkill", "rt_sigqueueinfo", "rt_tgsigqueueinfo"):
                 block(name, _Compare(0, _SCMP_CMP_NE, os.getpid(), 0))
             # Block calls that name a process (argument 0) and pass a new limit (argument 2).

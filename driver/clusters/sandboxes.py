@@ -53,7 +53,7 @@ class SchedulerSandboxes:
         proxies = {name: value for name, value in os.environ.items() if name.upper() in PROXY_VARIABLES}
         work = create_work_directory()
         try:
-            sandbox = sandbox.with_work(work)
+            sandbox = replace(sandbox, installs=True).with_work(work)
             process = sandbox.popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
             try:
                 sandbox.release(process, {**proxies, **variables})

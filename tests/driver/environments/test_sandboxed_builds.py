@@ -10,7 +10,7 @@ import pytest
 
 from computemesh.driver.clusters.sandboxes import SchedulerSandboxes
 from computemesh.environments.builder import EnvironmentBuilder, EnvironmentBuildError, default_directory
-from computemesh.sandbox.scheduler import choose_sandbox
+from computemesh.sandbox.scheduler import ISOLATING_LAYERS, choose_sandbox
 from computemesh.sandbox.users import SandboxUsers
 from computemesh.testing.environments import create_source_archive, create_wheel, publish
 from tests.core.environments.conftest import pins
@@ -25,10 +25,7 @@ def index():
 
 
 @pytest.mark.sandbox
-@pytest.mark.parametrize(
-    "layer",
-    ["bubblewrap", pytest.param("landlock", marks=pytest.mark.xfail(reason="the driver's sandbox blocks fchmod"))],
-)
+@pytest.mark.parametrize("layer", ISOLATING_LAYERS)
 async def test_build_is_confined(tmp_path, index, layer):
     if layer not in available_sandboxes():
         pytest.skip(f"{layer} does not work on this machine")
