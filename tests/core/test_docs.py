@@ -12,7 +12,7 @@ import yaml
 
 from computemesh import config
 from computemesh.cli import mesh
-from computemesh.driver.state.event_kinds import KNOWN_KINDS
+from computemesh.driver.state.event_kinds import KNOWN_KINDS, RETIRED_KINDS
 from computemesh.kernel.magics.arguments import list_options
 from computemesh.policy.parser import is_admin_policy, parse_admin_policy, parse_policy
 
@@ -113,6 +113,6 @@ def test_example_files_are_valid():
 
 
 def test_every_event_kind_is_listed():
-    text = (ROOT / "docs" / "reference" / "events.md").read_text("utf-8")
+    text = (ROOT / "docs" / "reference" / "events.md").read_text("utf-8").partition("\n## ")[2]
     first_column = " ".join(re.findall(r"^\|([^|]*)", text, re.MULTILINE))
-    assert set(find_code(first_column)) == KNOWN_KINDS
+    assert set(find_code(first_column)) == KNOWN_KINDS - RETIRED_KINDS
