@@ -51,7 +51,7 @@ def time_rounds(node_count: int, user_count: int, seed: int) -> dict[str, float]
     demand = {user: create_demand(nodes, rng) for user in users}
     claims = [ClusterClaim(user, user, ClusterOptions(), (), 4, {}, {}) for user in users]
     changed = demand | {user: create_demand(nodes, rng) for user in rng.sample(users, user_count // 10)}
-    situations = {
+    situations: dict[str, tuple[list[NodeOffer], dict[str, tuple[Demand, ...]]]] = {
         "empty mesh, all users arrive": (nodes, demand),
         "no change": (nodes, demand),
         "a tenth of the users change their demand": (nodes, changed),

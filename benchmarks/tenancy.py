@@ -127,7 +127,7 @@ def _measure_first_result(first: Client, second: Client, rounds: int) -> Result:
     with _long_queue(first, 60 + rounds * SETTLING_SECONDS):
         for number in range(rounds):
             # Each round arrives at another phase of the first user's tasks.
-            time.sleep(SETTLING_SECONDS + TASK_SECONDS * number / rounds)
+            time.sleep(SETTLING_SECONDS + TASK_SECONDS * (number + 0.5) / rounds)
             waits.append(run_task())
     time.sleep(SETTLING_SECONDS)
     return _summarize("second user's first result behind a long queue", waits, "s", 3, f"an idle mesh: {idle:.2f} s")
