@@ -41,7 +41,7 @@ BLOCK_CHUNK, METADATA_CHUNK = b"B", b"M"
 
 def send_replica(stream: RecordStream, offer: TransferOffer, store: SnapshotStore, snapshot_id: str) -> None:
     """Send a snapshot, without the blocks of the newest snapshot that both agents have."""
-    stream.send_message(name=offer.name, transfer_id=offer.transfer_id)
+    stream.send_message(cluster=offer.cluster, name=offer.name, transfer_id=offer.transfer_id)
     required = store.get_extents([snapshot_id])
     stream.send_message(store=store.directory.name, size=sum(count for _, count in required) * BLOCK_SIZE)
     existing = set(stream.receive_message()["existing"])
