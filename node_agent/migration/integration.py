@@ -11,7 +11,7 @@ import logging
 import os
 import shutil
 import socket
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from functools import partial
@@ -172,20 +172,20 @@ class MigratableProcesses(ExternalProcesses):
             return ""
 
     async def _start(self, environment: PreparedEnvironment) -> str:
-        tree, container = self._tree, self._configure_container(environment)
+        tree, supervisor, container = self._tree, self._allocation.supervisor, self._configure_container(environment)
         if self._credentials is not None:
             share_credentials(self._directory, self._credentials)
         self._migrations = self._node.manager.add_cluster(container.cluster)
         registry = self._migrations.registry
         registry.allocation = AllocationHooks(
             container=container,
-            send_to_worker=self._allocation.supervisor.send,
+            send_to_worker=supervisor.send,
             track=self._track,
             untrack=self._untrack,
             apply_limits=lambda pid: tree.resources.adopt(pid, join_cgroup=registry.privileged),
             get_free_memory=tree.resources.get_free_memory,
             # The running worker can import the packages that are added later.
-            list_packages=lambda: list_packages(self._allocation.supervisor.environment or environment),
+            list_packages=lambda: list_packages(supervisor.environment or environment, supervisor.libraries),
         )
         if tree.sandbox.root:
             return tree.sandbox.tasks
@@ -311,11 +311,15 @@ def _is_below(path: str, directories: tuple[str, ...]) -> bool:
     return any(is_within(path, directory) for directory in directories)
 
 
-def list_packages(environment: PreparedEnvironment) -> dict[str, str]:
-    """Return the versions of the packages that a task can import, without reading files that its user controls."""
+def list_packages(environment: PreparedEnvironment, libraries: Iterable[str] = ()) -> dict[str, str]:
+    """Return the versions of the packages that a task can import, without reading files that its user controls.
+
+    `libraries` are the directories with the administrators' packages. Their names identify their contents.
+    """
     origin = {"the environment": "built for the cluster" if environment.built else "the agent's own"}
     pinned = {package.name: package.version for package in environment.spec.packages}
-    return origin | pinned | ({} if environment.built else compatibility.list_packages())
+    shared = {f"the library set {Path(directory).name}": "installed" for directory in libraries}
+    return origin | pinned | shared | ({} if environment.built else compatibility.list_packages())
 
 
 def share_credentials(directory: Path, credentials: ClusterCredentials) -> None:

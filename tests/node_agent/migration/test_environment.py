@@ -43,6 +43,8 @@ def test_different_environments_are_explained():
     assert find_package_mismatch(list_packages(older), list_packages(built)) == ""
     reason = find_package_mismatch(list_packages(built), list_packages(older))
     assert reason == "numpy is 2.0 on the source, but missing on the target"
+    reason = find_package_mismatch(list_packages(built, ["/one/libraries/ab"]), list_packages(built, ["/two/cd"]))
+    assert reason == "the library set ab is installed on the source, but missing on the target"
     reason = find_package_mismatch(list_packages(built), list_packages(OWN_ENVIRONMENT))
     assert reason == "the environment is built for the cluster on the source, but the agent's own on the target"
 
