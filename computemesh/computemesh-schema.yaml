@@ -386,6 +386,11 @@ properties:
         description: How the packages of a notebook are reproduced on nodes and for its scheduler.
         type: object
         properties:
+          name:
+            description: >-
+              The named environment of this process's clusters (see `mesh env`). If empty, they get the packages of this
+              interpreter.
+            type: string
           upload:
             description: >-
               Packages that a client always sends as wheels, so that nodes never look for them on an index. Patterns

@@ -83,6 +83,7 @@ computemesh:
       open-files: 4096
       processes: 2048
   environments:
+    name: ""
     upload: []
     exclude: []
     upload-limit: 10 GB

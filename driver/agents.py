@@ -13,6 +13,7 @@ from typing import Any
 from computemesh.driver.accounting.usage import UsageStore
 from computemesh.driver.allocation.service import AllocationService
 from computemesh.driver.clusters.service import ClusterService
+from computemesh.driver.environments.libraries import LibraryService
 from computemesh.driver.nodes.policy import AdminPolicy
 from computemesh.driver.nodes.processes import ProcessService
 from computemesh.driver.nodes.registry import AgentConnection, ConnectedAgents
@@ -29,6 +30,7 @@ from computemesh.protocol.agent import (
     HeartbeatAck,
     Hello,
     Leaving,
+    LibraryReport,
     MigrationStatus,
     ProcessList,
     PruneSnapshots,
@@ -55,6 +57,7 @@ class AgentService:
     usage: UsageStore
     policy: AdminPolicy
     versions: Versions
+    libraries: LibraryService
 
     def connect(self, name: str, hello: Hello, connection: AgentConnection) -> None:
         """Admit an agent.
@@ -82,6 +85,7 @@ class AgentService:
         self.usage.reset_sequence(name)
         self.nodes.mark_connected(name, hello.incarnation, connection.address)
         self.allocations.handle_connect(name)
+        self.libraries.handle_connect(name)
 
     def flush_pending(self, name: str) -> None:
         """Send the migration commands that were queued while an agent was disconnected."""
@@ -125,6 +129,9 @@ class AgentService:
                 self._handle_event(name, message)
             case ProcessList() | CommandAck():
                 self.processes.handle_message(name, message)
+            case LibraryReport():
+                self.libraries.handle_report(name, message)
+                self.clusters.context.changed.set()
             case MigrationStatus():
                 self._handle_migration_status(name, message)
             case Leaving(permanent=True):

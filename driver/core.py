@@ -23,6 +23,8 @@ from computemesh.driver.dashboard.feed import Feed
 from computemesh.driver.dashboard.topics import TopicBuilder
 from computemesh.driver.deploy.installer import InstallerService
 from computemesh.driver.deploy.rolling_upgrade import UpgradeService
+from computemesh.driver.environments.libraries import LibraryService
+from computemesh.driver.environments.named import NamedEnvironments, list_used_wheels
 from computemesh.driver.environments.wheels import WheelStore
 from computemesh.driver.nodes.policy import AdminPolicy
 from computemesh.driver.nodes.processes import ProcessService
@@ -69,7 +71,9 @@ class Driver:
         self.nodes = nodes = NodeService(events)
         self.processes = ProcessService(connections.send)
         self.policy = AdminPolicy(directory / "policy.toml", events.record)
-        self.wheels = WheelStore(directory / "wheels")
+        self.wheels = WheelStore(directory / "wheels", lambda user: list_used_wheels(events.state, user))
+        self.environments = NamedEnvironments(events, self.wheels)
+        self.libraries = LibraryService(events, nodes, connections.send)
         context = ClusterContext(
             directory=directory / "clusters",
             sockets=schedulers.sockets,
@@ -81,6 +85,7 @@ class Driver:
             events=events,
             nodes=nodes,
             connections=connections,
+            get_libraries=self.libraries.get_importable,
         )
         self.clusters = ClusterService(context, self.wheels)
         self.allocations = AllocationService(self.clusters)
@@ -94,6 +99,7 @@ class Driver:
             self.usage,
             self.policy,
             self.versions,
+            self.libraries,
         )
         self.wake_on_lan = WakeOnLan(
             nodes.get_all,
@@ -119,7 +125,7 @@ class Driver:
         logger.info("Scheduler sandbox: %s", self.clusters.sandbox)
         await self.clusters.restore()
         coroutines = (
-            _repeat(HEALTH_CHECK_INTERVAL, self.nodes.check_health),
+            _repeat(HEALTH_CHECK_INTERVAL, self.nodes.check_health, self.libraries.sync),
             self.clusters.run(),
             self.allocations.run(),
             _repeat(HEALTH_CHECK_INTERVAL, self._flush_usage),

@@ -20,6 +20,12 @@ from computemesh.driver.api.clusters import (
 from computemesh.driver.api.events import AuditHandler, EventsHandler
 from computemesh.driver.api.feed import FeedSocket
 from computemesh.driver.api.install import InstallScriptHandler, UpgradeHandler, WheelHandler
+from computemesh.driver.api.libraries import (
+    EnvironmentsHandler,
+    LibrariesHandler,
+    LibraryActionHandler,
+    UseEnvironmentHandler,
+)
 from computemesh.driver.api.metrics import MetricsHandler
 from computemesh.driver.api.nodes import (
     NodeActionHandler,
@@ -47,7 +53,14 @@ from computemesh.driver.api.wheels import MissingWheelsHandler, WheelDownloadHan
 from computemesh.driver.core import Driver
 from computemesh.driver.dashboard.endpoint import DashboardEndpoint, LoginLinkHandler
 from computemesh.driver.dashboard.page import page_routes
-from computemesh.protocol.dashboard import DETAIL_KINDS, NODE_ACTIONS, OWNER_ACTIONS, STOP_CLUSTER, TASK_ACTIONS
+from computemesh.protocol.dashboard import (
+    DETAIL_KINDS,
+    LIBRARY_ACTIONS,
+    NODE_ACTIONS,
+    OWNER_ACTIONS,
+    STOP_CLUSTER,
+    TASK_ACTIONS,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -57,6 +70,7 @@ Route = tuple[str, type[ApiHandler], dict[str, Any]]
 def create_api_application(driver: Driver, endpoint: DashboardEndpoint | None) -> web.Application:
     """Return the application for the driver's main port: the API and the dashboard."""
     events, nodes, clusters = driver.events, driver.nodes, {"clusters": driver.clusters}
+    environments = {"environments": driver.environments, "libraries": driver.libraries}
     routes: list[Route] = [
         (r"/v1/enroll", EnrollHandler, {}),
         (r"/v1/enrol", OutdatedEnrollHandler, {}),
@@ -85,6 +99,10 @@ def create_api_application(driver: Driver, endpoint: DashboardEndpoint | None) -
         (r"/v1/audit", AuditHandler, {"events": events}),
         (r"/v1/savings", SavingsHandler, {"usage": driver.usage, "prices": driver.prices}),
         (r"/v1/upgrade", UpgradeHandler, {"upgrades": driver.upgrades}),
+        (r"/v1/environments", EnvironmentsHandler, environments),
+        (r"/v1/environments/([^/]+)", EnvironmentsHandler, environments),
+        (r"/v1/environments/([^/]+)/use", UseEnvironmentHandler, environments),
+        (r"/v1/libraries", LibrariesHandler, environments),
         (r"/v1/wheels", MissingWheelsHandler, {"wheels": driver.wheels}),
         (r"/v1/wheels/([^/]+)", WheelUploadHandler, {"wheels": driver.wheels}),
         (
@@ -122,6 +140,7 @@ def _build_shared_routes(driver: Driver, root: str, api_root: str) -> list[Route
     events, nodes = {"events": driver.events}, {"nodes": driver.nodes}
     clusters, processes = {"clusters": driver.clusters}, {"processes": driver.processes}
     node_actions = {"wake_on_lan": driver.wake_on_lan, "allocations": driver.allocations}
+    libraries = {"environments": driver.environments, "libraries": driver.libraries}
     plots = clusters | {"tickets": DriverPlotTickets()}
     return [
         (rf"{root}/feed", FeedSocket, {"feed": driver.feed, **events}),
@@ -134,6 +153,8 @@ def _build_shared_routes(driver: Driver, root: str, api_root: str) -> list[Route
         (rf"{api_root}/migrate", MigrateHandler, clusters),
         (rf"{api_root}/{STOP_CLUSTER}", StopClusterHandler, clusters),
         (rf"{api_root}/({'|'.join(TASK_ACTIONS)})", TaskActionHandler, clusters | processes),
+        (rf"{api_root}/({'|'.join(LIBRARY_ACTIONS)})", LibraryActionHandler, libraries),
+        (rf"{api_root}/details/libraries", LibrariesHandler, libraries),
         (rf"{api_root}/details/node", NodeDetailsHandler, nodes),
         (rf"{api_root}/details/({'|'.join(DETAIL_KINDS)})", TaskDetailsHandler, clusters | processes),
     ]

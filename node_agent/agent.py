@@ -126,7 +126,7 @@ class Agent:
         if not self.config.dedicated:
             loops.append(self.enforcer.poll_input(self.get_input_age))
         if not self.config.self_test:
-            loops.append(self.enforcer.run())
+            loops += [self.enforcer.run(), self.allocations.library.run()]
         stopped = asyncio.create_task(self._stop.wait())
         tasks: list[asyncio.Task[object]] = [connection, *(asyncio.create_task(loop) for loop in loops), stopped]
         try:
@@ -221,6 +221,7 @@ class Agent:
             self._handle_message(message.allowlist)
             self.controller.set_admin_rules(message.rules)
             self.migration.manager.resend_statuses()
+            self.allocations.library.resend()
             if self.config.self_test:
                 self._stop.set()
         elif isinstance(message, messages.PolicyUpdate):
@@ -232,6 +233,8 @@ class Agent:
         elif isinstance(message, messages.SetAllocations):
             self.allocations.set_slots(message)
             self.migration.manager.remove_clusters(message.stopped)
+        elif isinstance(message, messages.SetLibrary):
+            self.allocations.library.configure(message)
         elif isinstance(message, messages.MigrationCommand):
             self.migration.manager.handle_message(message)
         elif isinstance(message, messages.ProcessCommand):
@@ -315,6 +318,7 @@ def create_agent(
         send_heartbeat=session.connection.send_heartbeat,
         fetch_wheel=lambda user, package, file: download_wheel(session.reconnector.identity, user, package, file),
         worker_log=worker_log,
+        report_library=send,
     )
     sandboxes = SandboxFactory(config.sandbox, config.home / "node" / "user-ids.json")
     environments = default_directory(config.home)

@@ -14,6 +14,7 @@ import msgspec
 
 from computemesh.models.clusters import AllocationStatus, ClusterCredentials
 from computemesh.models.environment import EnvironmentSpec
+from computemesh.models.libraries import InstalledPackage, LibraryState
 from computemesh.models.node import (
     ALLOW_ALL_TASKS,
     HarvestState,
@@ -133,8 +134,23 @@ class CommandAck(Message, frozen=True, kw_only=True, tag="command-ack"):
     error: str = ""
 
 
+class LibraryReport(Message, frozen=True, kw_only=True, tag="library-report"):
+    """The state of the node's library. Sent after `Welcome` and after each change."""
+
+    request: SetLibrary | None = None
+    """The request to which `state` refers."""
+    state: LibraryState = LibraryState.READY
+    message: str = ""
+    python: str = ""
+    """Only workers with this Python version can import the packages."""
+    packages: tuple[InstalledPackage, ...] = ()
+    """The result of the last successful build."""
+    workers: dict[str, dict[str, str]] = {}
+    """By cluster, the versions for each worker that imports other versions than `packages`."""
+
+
 ProcessReport = ProcessList | CommandAck
-AgentToDriver = Hello | Heartbeat | NodeEvent | Leaving | MigrationStatus | ProcessReport
+AgentToDriver = Hello | Heartbeat | NodeEvent | Leaving | MigrationStatus | ProcessReport | LibraryReport
 
 # Driver to agent
 
@@ -183,6 +199,14 @@ class SetAllocations(Message, frozen=True, kw_only=True, tag="set-allocations"):
     """Seconds for which running tasks may occupy slots that were granted to another cluster."""
     stopped: tuple[str, ...] = ()
     """Removed clusters whose schedulers no longer exist. Their workers are killed without copying their results."""
+
+
+class SetLibrary(Message, frozen=True, kw_only=True, tag="set-library"):
+    """Set the packages that the node provides to all workers. Sent only after a `LibraryReport`."""
+
+    requirements: tuple[str, ...] = ()
+    revision: int = 0
+    """A change makes the agent retry a failed build at once."""
 
 
 class PolicyUpdate(Message, frozen=True, kw_only=True, tag="policy-update"):
@@ -301,6 +325,7 @@ DriverToAgent = (
     | AllowlistUpdate
     | ConfigureAllocation
     | SetAllocations
+    | SetLibrary
     | PolicyUpdate
     | WakePeer
     | Leave

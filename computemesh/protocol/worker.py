@@ -111,6 +111,12 @@ class PackagesAdded(Message, frozen=True, kw_only=True, tag="packages-added"):
     """Packages were installed into the worker's environment."""
 
 
+class AddLibrary(Message, frozen=True, kw_only=True, tag="add-library"):
+    """Append a directory of the node's library to the module search path."""
+
+    directory: str
+
+
 class SetMigratableDefault(Message, frozen=True, kw_only=True, tag="set-migratable-default"):
     """Set whether new tasks run in migratable processes by default."""
 
@@ -145,6 +151,7 @@ AgentToWorker = (
     | SetSlots
     | UpdateCredentials
     | PackagesAdded
+    | AddLibrary
     | SetMigratableDefault
     | Retire
     | ProcessStarted

@@ -110,7 +110,9 @@ def serialize_events(records: Iterable[JournalRecord], peer: Peer) -> list[dict[
     return [
         serialize_event(record, peer.role)
         for record in records
-        if peer.role is Role.ADMIN or "cluster" not in record.data or record.data.get("user") == peer.name
+        if peer.role is Role.ADMIN
+        or record.data.keys().isdisjoint(("cluster", "environment"))
+        or record.data.get("user") == peer.name
     ]
 
 

@@ -18,6 +18,7 @@ from computemesh.driver.cli.audit import audit
 from computemesh.driver.cli.clusters import clusters
 from computemesh.driver.cli.connection import connect, connect_as_admin
 from computemesh.driver.cli.drain import drain
+from computemesh.driver.cli.env import env
 from computemesh.driver.cli.label import label
 from computemesh.driver.cli.quota import quota
 from computemesh.exceptions import ConfigurationError, RequestRejectedError
@@ -37,7 +38,7 @@ MIGRATION_TIMEOUT = 920.0
 with_cluster = click.option("--cluster", default="", metavar="ID", help="The task's cluster.  [default: search all]")
 
 
-@click.group(commands=[audit, clusters, drain, label, quota])
+@click.group(commands=[audit, clusters, drain, env, label, quota])
 def commands() -> None:
     """Start, query and administer the driver."""
 

@@ -13,6 +13,7 @@ from rich.table import Table
 from rich.text import Text
 
 from computemesh.models.clusters import AllocationState, ClusterInfo
+from computemesh.models.libraries import LibraryOverview, LibraryState, NamedEnvironment, NodeLibrary
 from computemesh.models.quota import DEFAULT_USER
 from computemesh.utils.formatting import (
     ATTEMPT_COLUMNS,
@@ -25,6 +26,7 @@ from computemesh.utils.formatting import (
 )
 
 _HEALTH_STYLE = {"alive": "green", "suspected": "yellow", "dead": "red"}
+_LIBRARY_STYLE = {LibraryState.READY: "green", LibraryState.FAILED: "red"}
 
 
 def _create_console() -> Console:
@@ -69,6 +71,55 @@ def show_nodes(nodes: Iterable[Mapping[str, Any]]) -> None:
         console.print("No node has joined yet. Run `mesh token create` to get a join command.")
         return
     console.print(table)
+
+
+def show_environments(environments: Sequence[NamedEnvironment]) -> None:
+    """Print the table of ``mesh env list``."""
+    table = _create_table("NAME", "PYTHON", "PACKAGES", "SHARED", "CREATED")
+    for item in environments:
+        shared = f"by {item.user}" if item.shared else "-"
+        table.add_row(
+            item.name, item.spec.python, str(len(item.spec.packages)), shared, format_timestamp(item.created_at)
+        )
+    _create_console().print(table if environments else "There are no environments. Run `mesh env create NAME FILE`.")
+
+
+def show_node_libraries(nodes: Sequence[NodeLibrary]) -> None:
+    """Print the state of each node's library, and the number of nodes in each state."""
+    table = _create_table("NODE", "PYTHON", "CUDA", "STATE", "SIZE", "DETAILS")
+    for node in nodes:
+        state, size = Text(node.state, _LIBRARY_STYLE.get(node.state, "yellow")), format_size(node.size)
+        table.add_row(node.name, _create_text(node.python), node.cuda or "-", state, size, _create_text(node.message))
+    _create_console().print(table, _format_states(Counter(node.state for node in nodes)))
+
+
+def show_libraries(overview: LibraryOverview) -> None:
+    """Print the tables of ``mesh env status``."""
+    console = _create_console()
+    rollouts = _create_table("REQUIREMENT", "TARGET", "PROGRESS")
+    for item in overview.rollouts:
+        rollouts.add_row(_create_text(item.rollout.requirement), item.rollout.target, _format_states(item.counts))
+    console.print(rollouts if overview.rollouts else "No libraries are installed. See `mesh env install --help`.")
+    packages = _create_table("PACKAGE", "VERSION", "SIZE", "NODES", "REQUIRES")
+    for usage in overview.packages:
+        package = usage.package
+        cells = package.name, package.version, format_size(package.size), len(usage.nodes), ", ".join(package.requires)
+        packages.add_row(*(_create_text(str(cell)) for cell in cells))
+    environments = _create_table("ENVIRONMENT", "KIND", "PYTHON", "PACKAGES")
+    for environment in overview.environments:
+        environments.add_row(environment.name, environment.kind, environment.python, str(len(environment.packages)))
+    for table in (packages, environments):
+        if table.row_count:
+            console.print("", table)
+    if overview.nodes:
+        console.print()
+        show_node_libraries(overview.nodes)
+    if overview.conflicts:
+        console.print("", Text("CONFLICTS", "bold"), *map(_create_text, overview.conflicts), sep="\n")
+
+
+def _format_states(counts: Mapping[LibraryState, int]) -> str:
+    return ", ".join(f"{counts[state]} {state}" for state in reversed(LibraryState) if counts.get(state)) or "no nodes"
 
 
 def _format_slots_by_user(allocations: Iterable[Mapping[str, Any]]) -> str:

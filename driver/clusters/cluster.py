@@ -10,7 +10,7 @@ import shutil
 import ssl
 import time
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -82,6 +82,8 @@ class ClusterContext:
     events: EventLog
     nodes: NodeService
     connections: ConnectedAgents
+    get_libraries: Callable[[str, str], Mapping[str, Mapping[str, str]]]
+    """Takes a cluster and its Python version, and returns the versions of the libraries by node."""
     changed: asyncio.Event = field(default_factory=asyncio.Event)
     """Set when the allocator must run again."""
 
@@ -314,6 +316,7 @@ class Cluster:
         if self.record.options.pools:
             outside = NodeOverlay(rejection_reason="is not in a pool of this cluster")
             overlays |= {node: outside for node in self._context.events.state.nodes if is_outside_pools(node)}
+        self._views.set_libraries(self._context.get_libraries(self.id, self.record.environment.python))
         if (message := self._views.update(nodes, overlays, time.monotonic())) is not None:
             self.supervisor.send(message)
 

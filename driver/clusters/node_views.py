@@ -40,6 +40,7 @@ class NodeViews:
 
     def __init__(self, packages: dict[str, str], adopted: bool = False) -> None:
         self._packages = packages
+        self._libraries: Mapping[str, Mapping[str, str]] = {}
         # An adopted scheduler already has nodes. A snapshot would remove those that have not reconnected yet.
         self._needs_snapshot = not adopted
         self._sources: dict[str, Node] = {}
@@ -50,6 +51,14 @@ class NodeViews:
     def set_packages(self, packages: dict[str, str]) -> None:
         """Replace the packages of all nodes in the next update."""
         self._packages, self._sources = packages, {}
+
+    def set_libraries(self, libraries: Mapping[str, Mapping[str, str]]) -> None:
+        """Set each node's additional packages for the next update. Those of the cluster take precedence."""
+        if libraries != self._libraries:
+            for name in libraries.keys() | self._libraries.keys():
+                if libraries.get(name) != self._libraries.get(name):
+                    self._sources.pop(name, None)
+            self._libraries = libraries
 
     def update(
         self, nodes: Iterable[Node], overlays: Mapping[str, NodeOverlay], now: float
@@ -84,7 +93,8 @@ class NodeViews:
         if source is not None and source.info == node.info:
             info = self._views[node.name].info
         else:
-            info = replace(node.info, packages=self._packages)
+            library = self._libraries.get(node.name)
+            info = replace(node.info, packages={**library, **self._packages} if library else self._packages)
         view = replace(
             node,
             info=info,

@@ -60,8 +60,9 @@ class MeshCluster(Cluster):
         Clusters with a higher priority get slots first. Your quota sets the highest allowed value.
     pools : iterable of str, optional
         Use only the nodes that an administrator has assigned to one of these pools.
-    environment : EnvironmentSpec, optional
-        The Python version and packages to use instead of this interpreter's.
+    environment : str or EnvironmentSpec, optional
+        The packages to use instead of this interpreter's. A string names an environment from ``mesh env create``, and
+        is also the default for `name`. The default is ``environments.name``.
     timeout : float, optional
         Seconds to wait for the driver to respond. The default is ``notebook.connect-timeout``. It does not limit the
         time to build the environment.
@@ -75,7 +76,7 @@ class MeshCluster(Cluster):
     DriverError
         If the mesh is unreachable, rejects the credentials, or refuses the cluster because of a quota.
     ConfigurationError
-        If a parameter is invalid.
+        If a parameter is invalid, or the named environment has another Python version than this interpreter.
 
     Notes
     -----
@@ -98,7 +99,7 @@ class MeshCluster(Cluster):
         n_workers: int | None = None,
         priority: int = 0,
         pools: Iterable[str] = (),
-        environment: EnvironmentSpec | None = None,
+        environment: str | EnvironmentSpec | None = None,
         timeout: float | None = None,
     ) -> None:
         config.validate()
@@ -110,11 +111,16 @@ class MeshCluster(Cluster):
         if home is None and identity is None and get_task_security() is not None:
             raise NotConnectedError("A task cannot start a cluster. Call `mesh.connect()` to use the task's cluster.")
         timeout = config.get_seconds("notebook.connect-timeout") if timeout is None else float(timeout)
+        if not isinstance(environment, str | EnvironmentSpec | None):
+            raise ConfigurationError(f"Invalid environment={environment!r}. Use a name from `mesh env list`.")
+        environment = config.get("environments.name") if environment is None else environment
+        if isinstance(environment, str):
+            name = name or environment  # Otherwise the packages could be merged into the default cluster.
         self._session = ClusterSession(
             identity or find_identity(home_directory(home)),
             name,
             None if options == ClusterOptions() else options,
-            environment,
+            environment or None,
             timeout,
         )
         super().__init__(name=name, quiet=True)  # type: ignore[no-untyped-call]

@@ -340,6 +340,7 @@ def connect(
     *,
     home: str | os.PathLike[str] | None = None,
     client: Client | None = None,
+    environment: str | None = None,
     timeout: float | None = None,
 ) -> Mesh:
     """Connect to a mesh and make it the default for this process.
@@ -357,6 +358,9 @@ def connect(
         Directory of those credentials. The default is ``$COMPUTEMESH_HOME`` or the platform's configuration directory.
     client : distributed.Client, optional
         An existing client to use instead of `address`.
+    environment : str, optional
+        The name of an environment from ``mesh env create``, to use instead of this interpreter's packages. The default
+        is ``environments.name``. It cannot be combined with `address` or `client`.
     timeout : float, optional
         Seconds to wait for a response. The default is ``notebook.connect-timeout``.
 
@@ -380,8 +384,10 @@ def connect(
     >>> client = mesh.connect().client  # doctest: +SKIP
     """
     global _current, _last_failure
-    if address is None and client is None and home is None and (mesh := _get_task_mesh()) is not None:
+    if all(value is None for value in (address, client, home, environment)) and (mesh := _get_task_mesh()) is not None:
         return mesh
+    if environment is not None and (address is not None or client is not None):
+        raise ConfigurationError("An existing cluster keeps its environment. Pass only `environment` to connect().")
     config.validate()
     timeout = config.get_seconds("notebook.connect-timeout") if timeout is None else float(timeout)
     with _lock:
@@ -398,7 +404,7 @@ def connect(
         elif address is not None:
             mesh = Mesh(_connect_to_address(address, timeout), address=address)
         else:
-            cluster = MeshCluster(home=home, timeout=timeout)
+            cluster = MeshCluster(home=home, environment=environment, timeout=timeout)
             try:
                 mesh = Mesh(cluster.create_client(), owns_cluster=True)
             except BaseException:

@@ -25,6 +25,7 @@ from computemesh.exceptions import (
     DriverUnreachableError,
     RequestRejectedError,
 )
+from computemesh.kernel.client.named_environment import load_named_environment
 from computemesh.kernel.client.renewal import CertificateRenewer
 from computemesh.kernel.display.cluster import STATUS_DELAY, StatusLine, describe_wait
 from computemesh.models.clusters import AllocationState, ClusterInfo, ClusterOptions, ClusterPhase, ClusterRequest
@@ -68,8 +69,9 @@ class ClusterSession:
     name : str
     options : ClusterOptions or None
         See `ClusterRequest`.
-    environment : EnvironmentSpec or None
-        None captures the environment of this interpreter, and follows its changes.
+    environment : str, EnvironmentSpec or None
+        A string is the name of a stored environment. None captures the environment of this interpreter, and follows
+        its changes.
     timeout : float
         Seconds to wait for the first response of the driver.
 
@@ -88,13 +90,15 @@ class ClusterSession:
         identity: Identity,
         name: str,
         options: ClusterOptions | None,
-        environment: EnvironmentSpec | None,
+        environment: str | EnvironmentSpec | None,
         timeout: float,
     ) -> None:
         probe = DriverClient(identity, timeout=timeout)
         probe.status()  # Fails fast if the mesh is unreachable. The later requests can take longer.
         self.identity, self.name, self.timeout = probe.identity, name, timeout
         self._options = options
+        if isinstance(environment, str):
+            environment = load_named_environment(self.driver, environment)
         self._follows_interpreter = environment is None
         self._path_stamp = _stamp_search_path()
         self._environment = _capture() if environment is None else CapturedEnvironment(environment, {})

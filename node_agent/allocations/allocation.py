@@ -120,6 +120,7 @@ class Allocation:
             spec, self._build_error = self._spec, ""
             try:
                 prepared = await self._builder.prepare(self.user, self.cluster, spec, self._set_progress, self._cuda)
+                prepared = replace(prepared, readable=(*prepared.readable, str(self._builder.library.directory)))
             except Exception as error:  # One user's build must not stop the agent.
                 expected = isinstance(error, ComputeMeshError | OSError)
                 logger.warning("Cannot build the environment of %s: %s", self.user, error, exc_info=not expected)

@@ -15,12 +15,13 @@ from computemesh.models.clusters import AllocationStatus
 from computemesh.models.environment import Package
 from computemesh.node_agent.allocations.allocation import Allocation
 from computemesh.node_agent.allocations.builds import BuildRunner
+from computemesh.node_agent.allocations.library import LibraryManager
 from computemesh.node_agent.allocations.sandboxes import SandboxFactory
 from computemesh.node_agent.allocations.slots import SlotClaim, get_usable_slots, select_blockers
 from computemesh.node_agent.logs import OutputLog
 from computemesh.node_agent.resources.manager import ResourceManager
 from computemesh.node_agent.worker.supervisor import WorkerHooks, WorkerSupervisor
-from computemesh.protocol.agent import ConfigureAllocation, SetAllocations
+from computemesh.protocol.agent import ConfigureAllocation, LibraryReport, SetAllocations
 from computemesh.protocol.base import NodeEvent
 from computemesh.utils.errors import log_and_suppress
 
@@ -38,6 +39,7 @@ class AllocationHooks:
     send_heartbeat: Callable[[], None]
     fetch_wheel: Callable[[str, Package, Path], Awaitable[None]]  # Takes the user and the destination.
     worker_log: OutputLog
+    report_library: Callable[[LibraryReport], object] = lambda report: None
 
 
 class AllocationManager:
@@ -62,8 +64,9 @@ class AllocationManager:
     ) -> None:
         self._resources, self._sandboxes, self._cuda, self._hooks = resources, sandboxes, cuda, hooks
         self._random = random
-        runner = BuildRunner(resources, sandboxes, self._count_granted_slots)
-        self.builder = EnvironmentBuilder(environments, runner, hooks.fetch_wheel)
+        self._builds = BuildRunner(resources, sandboxes, self._count_build_slots)
+        self.builder = EnvironmentBuilder(environments, self._builds, hooks.fetch_wheel)
+        self.library = LibraryManager(self.builder, resources.enabled, self, hooks.report_library)
         self.accepts_new = True
         """Whether new allocations are created. This is false during an eviction."""
         self._active: dict[str, Allocation] = {}
@@ -154,6 +157,8 @@ class AllocationManager:
         for key, since in self._blocking_since.items():
             if now - since >= self._grace_period:
                 allocations[key].preempt()
+        self._builds.update_slots()
+        self.library.update()
         self._report_changes()
 
     async def check_addresses(self) -> bool:
@@ -166,6 +171,7 @@ class AllocationManager:
         for allocation in self:
             allocation.supervisor.suspend()
         self._resources.suspend()
+        self.library.update()
 
     async def finish_suspend(self) -> None:
         """Suspend the workers themselves when they have requeued their tasks."""
@@ -176,6 +182,7 @@ class AllocationManager:
         self._resources.resume()
         for allocation in self:
             allocation.supervisor.resume()
+        self.library.update()
 
     async def wait_until_drained(self) -> None:
         """Wait until the schedulers have migrated the tasks that can migrate, or until a timeout."""
@@ -184,6 +191,7 @@ class AllocationManager:
     async def evict(self, sync: Callable[[], Awaitable[None]]) -> None:
         """Discard all allocations. `sync` reports that to the driver before the workers are killed."""
         self._active.clear()
+        self.library.interrupt()
         await sync()
         for allocation in self:
             self._remove(allocation, retire=False)
@@ -205,8 +213,8 @@ class AllocationManager:
     def _is_allowed(self, user: str) -> bool:
         return self._users is None or user in self._users
 
-    def _count_granted_slots(self, user: str) -> int:
-        return sum(allocation.granted for allocation in self if allocation.user == user)
+    def _count_build_slots(self, user: str) -> int:
+        return self._resources.capacity.cpu.threads - sum(item.granted for item in self if item.user != user)
 
     def _create(self, message: ConfigureAllocation) -> None:
         tree = self._resources.add_tree(message.user, self._sandboxes.create(message.user))

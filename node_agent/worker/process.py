@@ -14,7 +14,6 @@ import importlib
 import logging
 import os
 import sys
-import sysconfig
 import threading
 from pathlib import Path
 from typing import NoReturn
@@ -36,7 +35,7 @@ from computemesh.protocol import worker as messages
 from computemesh.protocol.base import Message, NodeEvent
 from computemesh.protocol.channel import Channel
 from computemesh.runtime import multiprocessing_pickle
-from computemesh.runtime.cluster import CREDENTIALS_VARIABLE
+from computemesh.runtime.cluster import CREDENTIALS_VARIABLE, add_package_directory
 from computemesh.security.credentials import HOME_VARIABLE
 from computemesh.security.dask_tls import ClusterSecurity, save_cluster_credentials
 from computemesh.utils.time import install_steady_clock
@@ -59,7 +58,7 @@ async def run_worker(config: WorkerConfig, channel: Channel) -> NoReturn:
     # Tasks must not pick up the credentials of the machine's owner.
     os.environ[HOME_VARIABLE] = str(Path(config.local_directory, "empty-home"))
     if config.confinement is not None:
-        _add_package_directory(Path.home() / ".local")
+        add_package_directory(Path.home() / ".local")
     # The memory monitor would otherwise undo a pause that the agent or the scheduler requested.
     dask.config.set({"distributed.worker.memory.pause": False})
     if config.max_spill:
@@ -67,14 +66,6 @@ async def run_worker(config: WorkerConfig, channel: Channel) -> NoReturn:
     code = await _WorkerProcess(config, channel).run()
     logging.shutdown()
     os._exit(code)  # closing the event loop would wait for threads that are still in a task
-
-
-def _add_package_directory(prefix: Path) -> None:
-    """Let pip, and thus Dask's `PipInstall`, install into `prefix`, because the environment is read-only."""
-    directory = sysconfig.get_path("purelib", vars={"base": str(prefix)})
-    Path(directory).mkdir(parents=True, exist_ok=True)
-    os.environ["PIP_PREFIX"] = str(prefix)
-    sys.path.append(directory)
 
 
 class _WorkerProcess:
@@ -218,6 +209,8 @@ class _WorkerProcess:
             case messages.UpdateCredentials():
                 self._security.verifier.revoke(message.revoked_nodes)
                 save_cluster_credentials(self._credentials_directory, message.credentials)
+            case messages.AddLibrary():
+                sys.path.append(message.directory)
             case messages.PackagesAdded():
                 importlib.invalidate_caches()
             case messages.ProcessStarted() | messages.ProcessExited() if self._migratable is not None:

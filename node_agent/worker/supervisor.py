@@ -89,6 +89,8 @@ class WorkerSupervisor:
         """Why the worker has repeatedly failed to start. Empty if it has not."""
         self.main_pids: frozenset[int] = frozenset()
         """The registered worker's process and the sandbox processes above it."""
+        self._library = ""
+        self._sent_libraries: list[str] = []
         self._environment: PreparedEnvironment | None = None
         self._backoff = ExponentialBackoff(MIN_RESTART_DELAY, MAX_RESTART_DELAY, random)
         self._channel: AsyncChannel | None = None
@@ -110,6 +112,18 @@ class WorkerSupervisor:
     def environment(self, environment: PreparedEnvironment) -> None:
         self._environment = environment
         self._changed.set()
+
+    @property
+    def libraries(self) -> tuple[str, ...]:
+        """The library directories of the running worker in order of precedence, or else those of the next worker."""
+        return tuple(filter(None, (self._library,) if self._channel is None else self._sent_libraries))
+
+    def set_library(self, directory: str) -> None:
+        """Set the library of the next worker. A running worker searches it after those that it already has."""
+        self._library = directory
+        if directory and self._channel is not None and directory not in self._sent_libraries:
+            self._sent_libraries.append(directory)
+            self.send(messages.AddLibrary(directory=directory))
 
     def send(self, message: Message) -> None:
         """Send a message to the worker, if one is running."""
@@ -303,6 +317,8 @@ class WorkerSupervisor:
             migration_directory=migration_directory,
         )
         self.send(config)
+        self._sent_libraries = []
+        self.set_library(self._library)
         if self._migratable_default:
             self.send(messages.SetMigratableDefault(enabled=True))
         if self._exit_requested or self._stopping.is_set():

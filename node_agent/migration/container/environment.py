@@ -17,12 +17,15 @@ from dataclasses import dataclass, field, replace
 from functools import cache
 from pathlib import Path, PurePosixPath
 
+from computemesh.environments.files import LIBRARY_DIRECTORY
 from computemesh.sandbox.layers import editable_directories
 
 VENV_MOUNT = "/environment"
 """The directory of the virtual environment."""
 OVERLAY_MOUNT = "/packages"
 """The directory of the packages that were added to the running cluster."""
+LIBRARY_MOUNT = "/libraries"
+"""The directory of the packages that administrators have installed on the node."""
 PYTHON_MOUNT = "/python"
 """The Python installation, if the agent has downloaded it."""
 RUNTIME_MOUNT = "/runtime"
@@ -88,7 +91,7 @@ def describe_environment(
         if is_within(directory, str(cache)):
             is_overlay = any(is_within(path, directory) for path in pythonpath)
             target = VENV_MOUNT if is_within(python, directory) else OVERLAY_MOUNT if is_overlay else PYTHON_MOUNT
-            relocations[directory] = target
+            relocations[directory] = LIBRARY_MOUNT if Path(directory).name == LIBRARY_DIRECTORY else target
     return TaskEnvironment(relocate(python, relocations), relocations)
 
 
