@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import sys
+import sysconfig
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -37,6 +39,14 @@ def get_task_security() -> ClusterSecurity | None:
     from computemesh.security.dask_tls import ClusterSecurity
 
     return ClusterSecurity(Path(directory))
+
+
+def add_package_directory(prefix: Path) -> None:
+    """Let pip, and thus Dask's `PipInstall`, install into `prefix`, because the environment is read-only."""
+    directory = sysconfig.get_path("purelib", vars={"base": str(prefix)})
+    Path(directory).mkdir(parents=True, exist_ok=True)
+    os.environ["PIP_PREFIX"] = str(prefix)
+    sys.path.append(directory)
 
 
 def secede_task() -> None:
