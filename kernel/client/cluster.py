@@ -36,6 +36,8 @@ from computemesh.security.credentials import Identity, find_identity, home_direc
 from computemesh.security.dask_tls import ClusterSecurity
 
 WIDGET_REFRESH_INTERVAL = 2.0  # seconds
+NEW_CLUSTER_AGE = 1.0
+"""Seconds after the start in which a client connects without first asking whether the cluster still exists."""
 
 
 class MeshCluster(Cluster):
@@ -129,7 +131,7 @@ class MeshCluster(Cluster):
         self._other_clients: dict[str, MeshClient] = {}  # By the ID of another cluster of this user.
         self._dashboard_url = ""
         self._next_widget_refresh = 0.0
-        self._pid = os.getpid()
+        self._pid, self._created_at = os.getpid(), time.monotonic()
         self._loop_runner.start()
         self.status = Status.running
 
@@ -221,7 +223,8 @@ class MeshCluster(Cluster):
         :meta private:
         """
         self._check_open()
-        if restart or self._session.explain_stop(self.id):
+        is_new = time.monotonic() - self._created_at < NEW_CLUSTER_AGE
+        if restart or (not is_new and self._session.explain_stop(self.id)):
             self._session.start()
         client = connect_to_cluster(self.security, self._session)
         client.cluster = self

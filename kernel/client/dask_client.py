@@ -133,6 +133,7 @@ class MeshClient(Client):
         """Run a coroutine function on the client's event loop, and explain a long wait of the main thread."""
         if self._session is None or threading.current_thread() is not threading.main_thread():
             return super().sync(func, *args, **kwargs)  # type: ignore[no-untyped-call]
+        self._session.update_environment()  # `run`, `scatter` and plugins also send code and objects.
         with self._session.waiting():
             return super().sync(func, *args, **kwargs)  # type: ignore[no-untyped-call]
 
