@@ -12,15 +12,22 @@ from typing import cast
 
 from computemesh.node_agent.allocations.sandboxes import SandboxFactory
 from computemesh.node_agent.resources.manager import ResourceManager
+from computemesh.node_agent.resources.tree import ProcessTree
 
 MAX_LINE_LENGTH = 2**16
 
 
 class BuildRunner:
-    """The agent's `computemesh.environments.builder.CommandRunner`. `get_slots` returns a user's granted slots."""
+    """The agent's `computemesh.environments.builder.CommandRunner`. `get_slots` returns the slots for a user's builds."""
 
     def __init__(self, resources: ResourceManager, sandboxes: SandboxFactory, get_slots: Callable[[str], int]) -> None:
         self._resources, self._sandboxes, self._get_slots = resources, sandboxes, get_slots
+        self._trees: set[ProcessTree] = set()
+
+    def update_slots(self) -> None:
+        """Apply the current result of `get_slots` to the running builds."""
+        for tree in self._trees:
+            tree.slots = max(1, self._get_slots(tree.user))
 
     async def __call__(
         self,
@@ -41,7 +48,8 @@ class BuildRunner:
         # The directories that the owner shares with tasks are not needed for a build.
         sandbox = replace(sandbox, writable=tuple(map(str, writable))).with_readable(map(str, readable))
         tree = self._resources.add_tree(user, sandbox)
-        tree.slots = max(1, self._get_slots(user))
+        self._trees.add(tree)
+        self.update_slots()
 
         async def communicate(process: Process) -> None:
             cast(asyncio.StreamWriter, process.stdin).close()
@@ -52,6 +60,7 @@ class BuildRunner:
             tree.prepare()
             return await tree.run(command, communicate, variables)
         finally:
+            self._trees.remove(tree)
             self._resources.remove_tree(tree)
             self._sandboxes.remove(sandbox)
 

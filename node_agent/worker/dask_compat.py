@@ -98,6 +98,7 @@ def intercept_close(worker: Worker) -> asyncio.Future[str]:
         return None if reason in CONNECTION_LOST_REASONS else await original(*args, reason=reason, **kwargs)
 
     worker.close = close  # type: ignore[assignment, method-assign]
+    worker.handlers["terminate"] = worker.stream_handlers["close"] = close
     return closing
 
 

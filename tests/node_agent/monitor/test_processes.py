@@ -84,7 +84,7 @@ async def test_watch_and_pause_tasks(mesh: Mesh, tmp_path: Path) -> None:
     assert {item.pid for item in reported_processes(mesh)} <= set(descendants(agent))
 
     process = task_processes[0].pid
-    assert await send_command(mesh, ThrottleTask, key=task.key, duty_cycle=0.0) == ""
+    assert await send_command(mesh, ThrottleTask, cluster="ada", key=task.key, duty_cycle=0.0) == ""
     await async_wait_for(lambda: stopped(process), "the process to stop")
     await async_wait_for(
         lambda: any(item.duty_cycle == 0 for item in reported_processes(mesh)), "the pause to be reported"
@@ -92,7 +92,7 @@ async def test_watch_and_pause_tasks(mesh: Mesh, tmp_path: Path) -> None:
     await check_migratable_pause(mesh, tmp_path)
     await check_remote_pause(mesh, agent)
     assert (
-        await send_command(mesh, ThrottleTask, key="gone", duty_cycle=0.0)
+        await send_command(mesh, ThrottleTask, cluster="ada", key="gone", duty_cycle=0.0)
         == "Task gone is no longer running on this node."
     )
 
@@ -104,9 +104,9 @@ async def check_migratable_pause(mesh: Mesh, tmp_path: Path) -> None:
         lambda: [item for item in reported_processes(mesh) if item.task == task.key], "the task to be listed"
     )
     await async_wait_for((tmp_path / "other").exists, "the task to start")
-    assert await send_command(mesh, ThrottleTask, key=task.key, duty_cycle=0.0) == ""
+    assert await send_command(mesh, ThrottleTask, cluster="ada", key=task.key, duty_cycle=0.0) == ""
     await async_wait_for(lambda: stopped(first.pid), "the process to stop")
-    assert await send_command(mesh, ThrottleTask, key=task.key, duty_cycle=1.0) == ""
+    assert await send_command(mesh, ThrottleTask, cluster="ada", key=task.key, duty_cycle=1.0) == ""
     await async_wait_for(lambda: not stopped(first.pid), "the process to resume")
 
 
