@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import importlib.metadata
 import sys
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -16,13 +18,16 @@ import pytest
 from distributed import Client
 
 import computemesh as mesh
+from computemesh import config
 from computemesh.environments.capture import capture_environment
 from computemesh.exceptions import ClusterStartError, NotConnectedError, TaskInterruptedError
 from computemesh.kernel.client.connection import disconnect
 from computemesh.models.environment import EnvironmentSpec, Package
 from computemesh.security.credentials import HOME_VARIABLE
+from computemesh.security.dask_tls import CERTIFICATE_FILE
 from computemesh.testing import MeshHarness, run_cli, wait_for
 from computemesh.testing.waiting import DEFAULT_TIMEOUT
+from tests.system.packages import EXTRA_PACKAGE, make_index
 
 NESTED_CELL = "import computemesh as mesh\nprint(sorted(mesh.gather(mesh.map(lambda x: x * x, range(4)))))"
 
@@ -99,6 +104,14 @@ def test_plugins_and_run_on_scheduler(client: Client):
     assert client.run_on_scheduler(lambda dask_scheduler: "marker" in dask_scheduler.plugins)
 
 
+@pytest.mark.e2e
+def test_pip_install_plugin(client: Client, shared_cluster: MeshHarness):
+    index = make_index(shared_cluster.shared / "index")["PIP_FIND_LINKS"]
+    client.register_plugin(distributed.PipInstall([EXTRA_PACKAGE], ["--no-index", "--find-links", index]), "pip")
+    client.unregister_scheduler_plugin("pip")
+    assert client.submit(importlib.metadata.version, EXTRA_PACKAGE).result() == "1.0"
+
+
 def test_performance_report(client: Client, tmp_path: Path):
     with distributed.performance_report(str(tmp_path / "report.html")):
         client.submit(abs, -1).result()
@@ -137,6 +150,16 @@ def test_cluster_object(connection: mesh.Mesh, home: Path):
         credentials = cluster.security.directory
     assert not credentials.exists()
     assert mesh.submit(abs, -2).result() == 2, "closing one object must not stop the cluster"
+
+
+def test_credentials_are_renewed(connection: mesh.Mesh):
+    cluster = connection.cluster
+    file = cluster.security.directory / CERTIFICATE_FILE
+    old, lifetime = file.read_bytes(), config.get_seconds("clusters.certificate-lifetime")
+    assert cluster.session._renew_at - time.time() == pytest.approx(lifetime / 2, rel=0.1)
+    cluster.session._renew_at = 0.0
+    wait_for(lambda: file.read_bytes() != old, "a new certificate")
+    assert len(cluster.scheduler_info["workers"]) == 2  # This opens a new connection.
 
 
 def test_added_package_is_usable(connection: mesh.Mesh, tmp_path: Path, monkeypatch, capsys):
