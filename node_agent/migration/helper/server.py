@@ -142,8 +142,8 @@ class HelperServer:
         while True:
             start = time.monotonic()
             usage = scratch.usage(Path(self._container.tasks_directory).parent)
-            largest = scratch.largest_over_limit(usage, self._container.disk_limit)
-            if largest is not None and (pid := self._pids.get(Path(largest).name)):
+            largest = Path(max(usage, key=usage.__getitem__)).name
+            if sum(usage.values()) > self._container.disk_limit and (pid := self._pids.get(largest)):
                 self._disk_usage_at_kill[pid] = sum(usage.values())
                 processes.kill_tree(pid)
             # Scanning uses at most 5% of a core.

@@ -391,6 +391,13 @@ def receive_through_symlink(container: ContainerConfig, replace_directory: bool)
     helper.check(name)
     local_end, helper_end = socket.socketpair()
     stream = RecordStream(local_end, HELPER_PEER)
+
+    def send_file() -> None:
+        stream.send(archive.FILE, f"home/link/{victim.name}".encode(), 0o644, archive.FILE_METADATA.pack(0, 0))
+        stream.send(archive.END, data=bytes(32))
+
+    if not replace_directory:
+        send_file()  # The helper may close the stream without reading.
     with ThreadPoolExecutor(1) as executor:
         error = executor.submit(capture_error, lambda: helper.receive(name, False, helper_end.fileno()))
         if replace_directory:
@@ -399,8 +406,7 @@ def receive_through_symlink(container: ContainerConfig, replace_directory: bool)
                 stream.send(archive.IMAGE_CHUNK, b"core-1.img", 0, bytes(archive.CHUNK_SIZE))
             helper.remove(name)
             launch()
-        stream.send(archive.FILE, f"home/link/{victim.name}".encode(), 0o644, archive.FILE_METADATA.pack(0, 0))
-        stream.send(archive.END, data=bytes(32))
+            send_file()
     helper.close()
     return f"root created {victim}" if victim.exists() else error.result()
 
