@@ -16,7 +16,7 @@ import os
 import sys
 import threading
 from pathlib import Path
-from typing import NoReturn
+from typing import Any, NoReturn
 
 import dask.config
 from distributed import Worker
@@ -164,7 +164,8 @@ class _WorkerProcess:
     async def _serve(self, closing: asyncio.Future[str]) -> None:
         """Report the task count until the worker disconnects or is asked to retire."""
         reporter, retiring = asyncio.create_task(self._report_load()), asyncio.create_task(self._retiring.wait())
-        await asyncio.wait([closing, retiring], return_when=asyncio.FIRST_COMPLETED)
+        endings: list[asyncio.Future[Any]] = [closing, retiring]
+        await asyncio.wait(endings, return_when=asyncio.FIRST_COMPLETED)
         reporter.cancel()
         retiring.cancel()
 
