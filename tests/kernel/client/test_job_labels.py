@@ -5,7 +5,7 @@ from __future__ import annotations
 
 def get_titles(cluster) -> dict[str, str]:
     (plugin,) = (plugin for name, plugin in cluster.scheduler.plugins.items() if name == "computemesh")
-    return plugin.jobs.get_titles("")
+    return plugin.jobs.get_titles()
 
 
 def test_job_title_is_first_line_of_cell(process_notebook, plugin_cluster):

@@ -16,8 +16,8 @@ from computemesh.kernel.magics.extension import LazyMeshClient, unload_ipython_e
 
 def test_fallback_is_immediate_and_warns_once(local, monkeypatch):
     attempts = []
-    for name in ("_connect_to_mesh", "_connect_to_address"):
-        monkeypatch.setattr(connection, name, lambda *arguments: attempts.append(arguments))
+    for name in ("cluster.ClusterSession", "connection._connect_to_address"):
+        monkeypatch.setattr(f"computemesh.kernel.client.{name}", lambda *arguments: attempts.append(arguments))
     cell = local.cell("import dask, os\ndask.delayed(os.getpid)().compute()")
     assert cell.result == os.getpid()
     assert not attempts, "no connection is attempted without credentials"
