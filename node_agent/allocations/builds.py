@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 from asyncio.subprocess import Process
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
@@ -13,12 +12,13 @@ from typing import cast
 from computemesh.node_agent.allocations.sandboxes import SandboxFactory
 from computemesh.node_agent.resources.manager import ResourceManager
 from computemesh.node_agent.resources.tree import ProcessTree
+from computemesh.sandbox.users import change_owner
 
 MAX_LINE_LENGTH = 2**16
 
 
 class BuildRunner:
-    """The agent's `computemesh.environments.builder.CommandRunner`. `get_slots` returns the slots for a user's builds."""
+    """The agent's `computemesh.environments.builder.CommandRunner`. `get_slots` returns a user's slots for builds."""
 
     def __init__(self, resources: ResourceManager, sandboxes: SandboxFactory, get_slots: Callable[[str], int]) -> None:
         self._resources, self._sandboxes, self._get_slots = resources, sandboxes, get_slots
@@ -44,7 +44,7 @@ class BuildRunner:
         sandbox = self._sandboxes.create(user)
         if sandbox.user is not None:
             for directory in writable:
-                await asyncio.to_thread(_change_owner, directory, sandbox.user)
+                await asyncio.to_thread(change_owner, directory, sandbox.user)
         # The directories that the owner shares with tasks are not needed for a build.
         sandbox = replace(sandbox, writable=tuple(map(str, writable))).with_readable(map(str, readable))
         tree = self._resources.add_tree(user, sandbox)
@@ -73,14 +73,3 @@ async def _read_lines(stream: asyncio.StreamReader | None, on_line: Callable[[st
             on_line(line.decode(errors="replace").rstrip())
     if rest:
         on_line(rest.decode(errors="replace").rstrip())
-
-
-def _change_owner(directory: Path, uid: int) -> None:
-    """Give `directory` and its contents to `uid`, unless that user already owns the directory."""
-    if directory.lstat().st_uid == uid:
-        return
-    # With directory descriptors, a symbolic link cannot redirect chown to other files.
-    for _, _, files, descriptor in os.fwalk(directory, topdown=False):
-        for name in files:
-            os.chown(name, uid, uid, dir_fd=descriptor, follow_symlinks=False)
-        os.fchown(descriptor, uid, uid)

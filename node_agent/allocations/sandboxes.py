@@ -3,33 +3,32 @@
 from __future__ import annotations
 
 import itertools
-import json
-import logging
 import shutil
 from dataclasses import replace
 from pathlib import Path
 
 from computemesh.node_agent.migration.container.mounts import kill_orphans
 from computemesh.sandbox import scratch
-from computemesh.sandbox.layers import Sandbox, select_free_uid
-from computemesh.security.credentials import write_private
-
-logger = logging.getLogger(__name__)
+from computemesh.sandbox.layers import Sandbox
+from computemesh.sandbox.users import SandboxUsers
 
 
 class SandboxFactory:
     """Derives sandboxes from `template`, with work directories inside the template's. `uid_file` stores user IDs."""
 
     def __init__(self, template: Sandbox, uid_file: Path) -> None:
-        self._template, self._uid_file = template, uid_file
-        self._uids = _load_uids(uid_file)
+        self._template, self._users = template, SandboxUsers(uid_file)
         # Numbers keep the paths short enough for Unix sockets.
         self._numbers = itertools.count(1)
 
     def create(self, user: str) -> Sandbox:
         """Return a sandbox with an unused work directory. Raise `OSError` if the user's ID cannot be saved."""
         work = self._template.work / str(next(self._numbers))
-        return replace(self._template, work=work, user=None if self._template.user is None else self._get_uid(user))
+        return replace(
+            self._template,
+            work=work,
+            user=None if self._template.user is None else self._users.get_uid(user, self._template.user),
+        )
 
     def prepare(self) -> None:
         """Create the parent of the work directories. Raise `OSError` on failure."""
@@ -47,20 +46,3 @@ class SandboxFactory:
             kill_orphans(work / "tasks")
             scratch.remove(work)
             shutil.rmtree(work, ignore_errors=True)
-
-    def _get_uid(self, user: str) -> int:
-        if user not in self._uids:
-            uid = select_free_uid(f"{self._uid_file}:{user}", {*self._uids.values(), self._template.user or 0})
-            write_private(self._uid_file, json.dumps({**self._uids, user: uid}).encode())
-            self._uids[user] = uid
-        return self._uids[user]
-
-
-def _load_uids(file: Path) -> dict[str, int]:
-    try:
-        return {user: int(uid) for user, uid in json.loads(file.read_bytes()).items()}
-    except FileNotFoundError:
-        return {}
-    except (OSError, ValueError, TypeError, AttributeError) as error:
-        logger.warning("Ignoring the invalid file %s: %s", file, error)
-        return {}
