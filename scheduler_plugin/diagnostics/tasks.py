@@ -342,11 +342,6 @@ class RunningTasks:
             "progress": self._get_progress(ws, ts),
         }
 
-    def count(self) -> dict[str, int]:
-        """Count the running tasks."""
-        workers = self._scheduler.workers.values()
-        return {"running": sum(ts in ws.processing for ws in workers for ts in ws.executing)}
-
     def stop(self, key: Key, signal: str) -> dict[str, Any]:
         """Send ``"interrupt"`` or ``"kill"`` to a task. Return its key and node.
 

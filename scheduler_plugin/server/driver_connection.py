@@ -240,8 +240,6 @@ class DriverLink:
                 return self._plugin.jobs.get_titles()
             case "running-tasks":
                 return diagnostics.running.describe_all(request.node)
-            case "running-for":
-                return diagnostics.running.count()
             case "plots":
                 return await self.list_plots()
             case "demand":

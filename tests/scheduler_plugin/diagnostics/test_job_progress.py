@@ -127,7 +127,6 @@ async def test_detached_job_counts():
         (row,) = cluster.plugin.diagnostics.running.describe_all()["tasks"]
         page = await cluster.plugin.diagnostics.details.describe_task("held-kept")
         assert (row["node"], page["running"]["node"]) == ("desk", "desk")
-        assert cluster.plugin.diagnostics.running.count() == {"running": 1}
         with pytest.raises(ComputeMeshError, match="runs in a thread"):
             cluster.plugin.diagnostics.running.stop("held-kept", "kill")
 
