@@ -6,7 +6,6 @@ from computemesh.dashboard.bokeh_proxy import PlotServer, PlotSocket, PlotTicket
 from computemesh.driver.api.base import ApiHandler
 from computemesh.driver.api.tasks import SchedulerProxyHandler
 from computemesh.driver.api.websockets import UserSocket
-from computemesh.driver.clusters.cluster import Cluster
 from computemesh.driver.clusters.service import ClusterService
 from computemesh.driver.dashboard.queries import Query
 from computemesh.driver.dashboard.responses import Plots
@@ -44,7 +43,6 @@ class PlotHandler(ApiHandler):
 
     clusters: ClusterService
     tickets: DriverPlotTickets
-    cluster: Cluster
 
     def prepare(self) -> None:
         """Authenticate the caller, and check that it may see the cluster."""
