@@ -14,10 +14,12 @@ export type Action =
   | 'throttle'
   | 'resume'
   | 'migrate'
-  | 'stop-cluster';
+  | 'stop-cluster'
+  | 'install-library'
+  | 'uninstall-library';
 
 /** See details.ts for the response types. */
-export type DetailKind = 'task' | 'stage' | 'node';
+export type DetailKind = 'task' | 'stage' | 'node' | 'libraries';
 
 /** Targets the task `key` in `cluster`, or else `cluster`, or else `node`. Only a node's owner may pause or resume it. */
 export interface ActionRequest {
@@ -27,6 +29,9 @@ export interface ActionRequest {
   readonly cluster?: string;
   readonly site?: string;
   readonly pools?: readonly string[];
+  /** Requirements for a library action. It applies to `pools` and `nodes`, or else to all nodes. */
+  readonly packages?: readonly string[];
+  readonly nodes?: readonly string[];
 }
 
 /** The user's name in the mesh and their permitted actions. */

@@ -61,8 +61,43 @@ export interface MachineDetails {
   readonly labels: { readonly site: string; readonly pools: readonly string[] };
 }
 
+export type LibraryState = 'ready' | 'installing' | 'waiting' | 'offline' | 'failed';
+
+/** See `LibraryOverview` in computemesh/models/libraries.py. Sizes are in bytes. */
+export interface Libraries {
+  readonly rollouts: readonly {
+    readonly rollout: Readonly<Record<'name' | 'requirement' | 'pool' | 'node', string>>;
+    readonly counts: Readonly<Partial<Record<LibraryState, number>>>;
+  }[];
+  /** Failed nodes come first. The list is shortened on a large mesh. */
+  readonly nodes: readonly {
+    readonly name: string;
+    readonly python: string;
+    readonly cuda: string;
+    readonly state: LibraryState;
+    readonly message: string;
+    readonly size: number;
+  }[];
+  readonly node_count: number;
+  readonly packages: readonly {
+    readonly name: string;
+    readonly version: string;
+    readonly size: number;
+    readonly requires: readonly string[];
+    readonly node_count: number;
+  }[];
+  readonly conflicts: readonly string[];
+  readonly environments: readonly {
+    readonly name: string;
+    readonly kind: string;
+    readonly python: string;
+    readonly packages: Readonly<Record<string, string>>;
+  }[];
+}
+
 export interface DetailsByKind {
   readonly task: TaskDetails;
   readonly stage: StageDetails;
   readonly node: MachineDetails;
+  readonly libraries: Libraries;
 }

@@ -11,6 +11,7 @@ import { PlotPage, PlotsView } from '../views/dask_plots';
 import { FailuresView } from '../views/failures';
 import { JobsView } from '../views/jobs/list';
 import { FocusRequest, useStageFocus } from '../views/jobs/use_stage_focus';
+import { LibrariesView } from '../views/libraries';
 import { NodesView } from '../views/nodes/list';
 import { SavingsView } from '../views/savings';
 import { TasksView } from '../views/tasks/list';
@@ -21,6 +22,7 @@ const TABS = {
   jobs: 'Jobs',
   tasks: 'Tasks',
   clusters: 'Clusters',
+  libraries: 'Libraries',
   failures: 'Failures',
   savings: 'Savings',
   plots: 'Plots'
@@ -32,6 +34,7 @@ const TOPICS: Record<Tab, readonly string[]> = {
   jobs: ['jobs'],
   tasks: ['running'],
   clusters: ['clusters'],
+  libraries: [],
   failures: ['failures'],
   savings: ['savings'],
   plots: ['clusters']
@@ -71,6 +74,7 @@ export function TabbedLayout(props: LayoutProps): React.ReactElement {
           {tab === 'jobs' ? <JobsView mesh={mesh} backend={backend} onOpenTask={openTask} /> : null}
           {tab === 'tasks' ? <TasksView mesh={mesh} onOpenTask={openTask} /> : null}
           {tab === 'clusters' ? <ClustersView mesh={mesh} backend={backend} /> : null}
+          {tab === 'libraries' ? <LibrariesView backend={backend} allowedActions={props.allowedActions} /> : null}
           {tab === 'failures' ? <FailuresView mesh={mesh} onOpenTask={openTask} /> : null}
           {tab === 'savings' ? <SavingsView mesh={mesh} /> : null}
           {tab === 'plots' ? <PlotsView mesh={mesh} backend={backend} onOpen={backend.openPlot ?? setPlot} /> : null}

@@ -1,14 +1,15 @@
-/** The wide layout. It shows all views side by side, and details in an extra column. */
+/** The wide layout. It shows the views side by side, details in an extra column, and libraries as a page. */
 
 import * as React from 'react';
 
 import type { Plot } from '../api/backend';
 import { ErrorBoundary } from '../components/error_boundary';
-import { getRouteTopics, useNavigation } from '../components/navigation';
+import { getRouteTopics, PageFrame, useNavigation } from '../components/navigation';
 import { ClustersView } from '../views/clusters';
 import { PlotPage, PlotsView } from '../views/dask_plots';
 import { FailuresView } from '../views/failures';
 import { JobsView } from '../views/jobs/list';
+import { LibrariesView } from '../views/libraries';
 import { NodesView } from '../views/nodes/list';
 import { SavingsView } from '../views/savings';
 import { TasksView } from '../views/tasks/list';
@@ -20,11 +21,19 @@ const TOPICS = ['clusters', 'jobs', 'running', 'failures', 'savings'];
 export function WideLayout(props: LayoutProps): React.ReactElement {
   const { mesh, setTopics, backend } = props;
   const [plot, setPlot] = React.useState<Plot | null>(null);
+  const [showLibraries, setShowLibraries] = React.useState(false);
   const navigation = useNavigation();
   const { route, openNode, openTask } = navigation;
   React.useEffect(() => setTopics([...new Set([...TOPICS, ...getRouteTopics(route)])]), [setTopics, route]);
   if (plot !== null) {
     return <PlotPage backend={backend} plot={plot} onClose={() => setPlot(null)} />;
+  }
+  if (showLibraries) {
+    return (
+      <PageFrame name="Libraries" onClose={() => setShowLibraries(false)}>
+        <LibrariesView backend={backend} allowedActions={props.allowedActions} />
+      </PageFrame>
+    );
   }
   return (
     <div className="jp-Mesh-wide">
@@ -35,6 +44,9 @@ export function WideLayout(props: LayoutProps): React.ReactElement {
         <Column title="Clusters" compact>
           <ClustersView mesh={mesh} backend={backend} />
         </Column>
+        <button type="button" className="jp-Mesh-button jp-Mesh-openLibraries" onClick={() => setShowLibraries(true)}>
+          Libraries and environments
+        </button>
       </div>
       {route === null ? null : <DetailsPage {...props} navigation={navigation} route={route} />}
       <div className="jp-Mesh-view">

@@ -47,6 +47,10 @@ export class StandaloneBackend implements Backend {
 
   async runAction(request: ActionRequest): Promise<void> {
     const { action, node = '', key, cluster, ...options } = request;
+    if (options.packages) {
+      await fetchJson(`v1/${action}`, options);
+      return;
+    }
     // Abandon a drain after ten minutes, as the Jupyter server extension does.
     const body = action === 'drain' ? { timeout: 600 } : options;
     await (cluster

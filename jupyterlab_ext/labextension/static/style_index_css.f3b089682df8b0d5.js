@@ -202,7 +202,7 @@
     padding-inline: 2px;
   }
 }
-`,""]),o.d(s,{},{A:a})},"./node_modules/css-loader/dist/cjs.js!./style/index.css"(e,s,o){var t=o("./node_modules/css-loader/dist/runtime/noSourceMaps.js"),r=o.n(t),i=o("./node_modules/css-loader/dist/runtime/api.js"),a=o.n(i),n=o("./node_modules/css-loader/dist/cjs.js!./style/table.css"),p=o("./node_modules/css-loader/dist/cjs.js!./style/views.css"),l=o("./node_modules/css-loader/dist/cjs.js!./style/map.css"),d=o("./node_modules/css-loader/dist/cjs.js!./style/details.css"),h=o("./node_modules/css-loader/dist/cjs.js!./style/jobs.css"),c=o("./node_modules/css-loader/dist/cjs.js!./style/clusters.css"),u=o("./node_modules/css-loader/dist/cjs.js!./style/lab.css"),j=a()(r());j.i(n.A),j.i(p.A),j.i(l.A),j.i(d.A),j.i(h.A),j.i(c.A),j.i(u.A),j.push([e.id,`/* The dashboard. All colors come from the theme, to support light, dark and high-contrast themes. */
+`,""]),o.d(s,{},{A:a})},"./node_modules/css-loader/dist/cjs.js!./style/index.css"(e,s,o){var t=o("./node_modules/css-loader/dist/runtime/noSourceMaps.js"),r=o.n(t),i=o("./node_modules/css-loader/dist/runtime/api.js"),a=o.n(i),n=o("./node_modules/css-loader/dist/cjs.js!./style/table.css"),p=o("./node_modules/css-loader/dist/cjs.js!./style/views.css"),l=o("./node_modules/css-loader/dist/cjs.js!./style/map.css"),d=o("./node_modules/css-loader/dist/cjs.js!./style/details.css"),h=o("./node_modules/css-loader/dist/cjs.js!./style/jobs.css"),c=o("./node_modules/css-loader/dist/cjs.js!./style/clusters.css"),u=o("./node_modules/css-loader/dist/cjs.js!./style/libraries.css"),j=o("./node_modules/css-loader/dist/cjs.js!./style/lab.css"),m=a()(r());m.i(n.A),m.i(p.A),m.i(l.A),m.i(d.A),m.i(h.A),m.i(c.A),m.i(u.A),m.i(j.A),m.push([e.id,`/* The dashboard. All colors come from the theme, to support light, dark and high-contrast themes. */
 
 .jp-Mesh {
   --mesh-ready: var(--jp-success-color1);
@@ -496,7 +496,7 @@
     transition: none !important;
   }
 }
-`,""]),o.d(s,{},{A:j})},"./node_modules/css-loader/dist/cjs.js!./style/jobs.css"(e,s,o){var t=o("./node_modules/css-loader/dist/runtime/noSourceMaps.js"),r=o.n(t),i=o("./node_modules/css-loader/dist/runtime/api.js"),a=(o.n(i))()(r());a.push([e.id,`/* Jobs and their stage graphs. */
+`,""]),o.d(s,{},{A:m})},"./node_modules/css-loader/dist/cjs.js!./style/jobs.css"(e,s,o){var t=o("./node_modules/css-loader/dist/runtime/noSourceMaps.js"),r=o.n(t),i=o("./node_modules/css-loader/dist/runtime/api.js"),a=(o.n(i))()(r());a.push([e.id,`/* Jobs and their stage graphs. */
 
 .jp-Mesh-job {
   border-bottom: 1px solid var(--mesh-line);
@@ -620,6 +620,76 @@ body.lm-mod-override-cursor .jp-Mesh-frame {
   color: var(--jp-brand-color1);
   font-size: var(--jp-ui-font-size0);
   text-decoration: underline;
+}
+`,""]),o.d(s,{},{A:a})},"./node_modules/css-loader/dist/cjs.js!./style/libraries.css"(e,s,o){var t=o("./node_modules/css-loader/dist/runtime/noSourceMaps.js"),r=o.n(t),i=o("./node_modules/css-loader/dist/runtime/api.js"),a=(o.n(i))()(r());a.push([e.id,`/* The Libraries view. Its tables extend the clusters table. */
+
+.jp-Mesh-libraries > * {
+  max-width: 760px;
+}
+
+.jp-Mesh-libraries .jp-Mesh-clusterTable {
+  table-layout: auto;
+}
+
+.jp-Mesh-libraries tr:first-child > * {
+  padding-bottom: 4px;
+}
+
+.jp-Mesh-libraries tr:first-child > td {
+  white-space: nowrap;
+}
+
+.jp-Mesh .jp-Mesh-libraries .jp-Mesh-notice {
+  box-sizing: border-box;
+  margin: 0 12px 4px;
+}
+
+.jp-Mesh-libraries .jp-Mesh-actions {
+  align-items: center;
+  justify-content: space-between;
+  margin-bottom: 4px;
+  overflow-wrap: anywhere;
+}
+
+.jp-Mesh-libraries summary {
+  cursor: pointer;
+  padding: 3px 12px;
+}
+
+.jp-Mesh-install {
+  align-items: end;
+  box-sizing: border-box;
+  display: flex;
+  flex-wrap: wrap;
+  gap: 6px;
+  padding: 10px 12px 0;
+}
+
+.jp-Mesh-install label {
+  color: var(--mesh-muted);
+  display: flex;
+  flex: 1 1 70px;
+  flex-direction: column;
+  min-width: 0;
+}
+
+.jp-Mesh-install label:first-child {
+  flex: 3 1 200px;
+}
+
+.jp-Mesh-install input {
+  background: var(--jp-input-background);
+  border: 1px solid var(--jp-border-color1);
+  border-radius: 3px;
+  color: var(--jp-ui-font-color0);
+  font: inherit;
+  min-width: 0;
+  padding: 2px 6px;
+}
+
+.jp-Mesh-button.jp-Mesh-openLibraries {
+  align-self: start;
+  margin: 8px 12px;
 }
 `,""]),o.d(s,{},{A:a})},"./node_modules/css-loader/dist/cjs.js!./style/map.css"(e,s,o){var t=o("./node_modules/css-loader/dist/runtime/noSourceMaps.js"),r=o.n(t),i=o("./node_modules/css-loader/dist/runtime/api.js"),a=(o.n(i))()(r());a.push([e.id,`/* The node map. */
 
