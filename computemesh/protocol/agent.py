@@ -145,6 +145,8 @@ class LibraryReport(Message, frozen=True, kw_only=True, tag="library-report"):
     """Only workers with this Python version can import the packages."""
     packages: tuple[InstalledPackage, ...] = ()
     """The result of the last successful build."""
+    satisfied: tuple[str, ...] = ()
+    """The requirements of that build."""
     workers: dict[str, dict[str, str]] = {}
     """By cluster, the versions for each worker that imports other versions than `packages`."""
 

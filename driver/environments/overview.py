@@ -62,7 +62,8 @@ def build_overview(
         selected, report = select_rollouts(rollouts, node.name, node.info.pools), reports.get(node.name)
         rows.append(_describe_node(node, build_request(selected), report))
         for rollout in selected:
-            counts[rollout][rows[-1].state] += 1
+            satisfied = report is not None and rollout.requirement in report.satisfied
+            counts[rollout][LibraryState.READY if satisfied else rows[-1].state] += 1
         if report is not None and report.packages:
             pythons[report.python] += 1
             for package in report.packages:
@@ -82,6 +83,7 @@ def build_overview(
 
 
 def _describe_node(node: Node, request: SetLibrary, report: LibraryReport | None) -> NodeLibrary:
+    state: LibraryState
     if report is not None and report.request == request and report.state in (LibraryState.READY, LibraryState.FAILED):
         state, message = report.state, report.message
     elif not request.requirements and not (report and report.packages):

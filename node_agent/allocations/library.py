@@ -98,6 +98,7 @@ class LibraryManager:
             message="The node is not being shared." if waiting else self._message,
             python=get_python_version(),
             packages=current.packages,
+            satisfied=current.requirements,
             workers=workers,
         )
         if report != self._reported:

@@ -114,9 +114,13 @@ def test_rollout(mesh, indexes):
     client.close()
 
 
-def test_restarts_keep_the_library(mesh, indexes):
+def test_pause_and_restarts(mesh, indexes):
     mesh.start_nodes("desk")
-    assert env(mesh.home, "install", "beta").returncode == 0
+    assert run_cli("pause", "--home", str(mesh.get_home("desk"))).returncode == 0
+    wait_for(lambda: not mesh.is_schedulable("desk"))
+    assert "1 waiting" in env(mesh.home, "install", "beta").stdout
+    assert run_cli("resume", "--home", str(mesh.get_home("desk"))).returncode == 0
+    wait_for(lambda: get_states(mesh) == {"desk": "ready"})
     for name in ("desk", "driver"):
         mesh.kill(name)
     indexes[0].rename(indexes[0].with_name("gone"))

@@ -56,6 +56,13 @@ def test_node_state(health, report, expected):
     assert overview.rollouts[0].counts == {expected: 1}
 
 
+def test_failure_does_not_count_for_earlier_rollouts():
+    rollouts = [Rollout("alpha", "alpha"), Rollout("beta", "beta")]
+    report = LibraryReport(request=build_request(rollouts), state=LibraryState.FAILED, satisfied=("alpha",))
+    overview = build_overview(rollouts, [DESK], {"desk": report}, [])
+    assert [item.counts for item in overview.rollouts] == [{"ready": 1}, {"failed": 1}]
+
+
 def test_conflicts():
     desk = InstalledPackage("alpha", "2.0"), InstalledPackage("beta", "1.0", requires=("alpha>=2",))
     reports = {

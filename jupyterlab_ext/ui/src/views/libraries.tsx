@@ -16,7 +16,7 @@ export function LibrariesView(props: { backend: Backend; allowedActions: readonl
   const { data, error } = useDetails(backend, 'libraries', 'all', container);
   const mayInstall = props.allowedActions.includes('install-library');
   return (
-    <div ref={container} className="jp-Mesh-scroll jp-Mesh-libraries" role="region" aria-label="Libraries" tabIndex={0}>
+    <div ref={container} className="jp-Mesh-scroll jp-Mesh-libraries" role="group" aria-label="Libraries" tabIndex={0}>
       {data === null || error ? <Placeholder error={error} /> : null}
       {data === null ? null : (
         <>
@@ -191,8 +191,8 @@ function Table(props: { title: string; columns: readonly string[]; rows: readonl
             </tr>
             {note ? (
               <tr>
-                <td colSpan={props.columns.length} className={failed ? 'jp-Mesh-error' : 'jp-Mesh-note'}>
-                  {note}
+                <td colSpan={props.columns.length}>
+                  <div className={failed ? 'jp-Mesh-notice jp-Mesh-warning' : 'jp-Mesh-note'}>{note}</div>
                 </td>
               </tr>
             ) : null}
