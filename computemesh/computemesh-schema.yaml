@@ -93,6 +93,7 @@ properties:
             format: duration
             exclusiveMinimum: 0
       clusters:
+        description: The lifetime and limits of the users' clusters.
         type: object
         properties:
           idle-timeout:
