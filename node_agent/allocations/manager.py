@@ -17,7 +17,7 @@ from computemesh.node_agent.allocations.allocation import Allocation
 from computemesh.node_agent.allocations.builds import BuildRunner
 from computemesh.node_agent.allocations.library import LibraryManager
 from computemesh.node_agent.allocations.sandboxes import SandboxFactory
-from computemesh.node_agent.allocations.slots import SlotClaim, get_usable_slots, select_blockers
+from computemesh.node_agent.allocations.slots import SlotClaim, get_grace_period, get_usable_slots, select_blockers
 from computemesh.node_agent.logs import OutputLog
 from computemesh.node_agent.resources.manager import ResourceManager
 from computemesh.node_agent.worker.supervisor import WorkerHooks, WorkerSupervisor
@@ -27,6 +27,7 @@ from computemesh.utils.errors import log_and_suppress
 
 logger = logging.getLogger(__name__)
 
+MAX_PREEMPTED_CLUSTERS = 1000
 MIN_HEARTBEAT_INTERVAL = 0.05
 """Seconds between heartbeats that report changes. Workers and builds cause changes, and must not flood the driver."""
 
@@ -77,6 +78,8 @@ class AllocationManager:
         self._migratable_default = False
         self._grace_period = 0.0
         self._blocking_since: dict[str, float] = {}
+        self._preemptions: dict[str, int] = {}
+        """By cluster. A count outlives its allocation, which can end while the cluster waits for its turn."""
         self._reported: tuple[AllocationStatus, ...] = ()
         self._last_heartbeat = float("-inf")
         self._heartbeat: asyncio.TimerHandle | None = None
@@ -155,7 +158,11 @@ class AllocationManager:
         blockers = select_blockers(capacity, claims, retiring) if self._resources.enabled.is_set() else []
         self._blocking_since = {key: self._blocking_since.get(key, now) for key in blockers}
         for key, since in self._blocking_since.items():
-            if now - since >= self._grace_period:
+            cluster = allocations[key].cluster
+            if now - since >= get_grace_period(self._grace_period, self._preemptions.get(cluster, 0)):
+                self._preemptions[cluster] = self._preemptions.pop(cluster, 0) + 1
+                if len(self._preemptions) > MAX_PREEMPTED_CLUSTERS:
+                    del self._preemptions[next(iter(self._preemptions))]
                 allocations[key].preempt()
         self._builds.update_slots()
         self.library.update()

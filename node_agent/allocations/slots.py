@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
+MAX_DOUBLINGS = 16
+
 
 @dataclass(frozen=True, slots=True)
 class SlotClaim:
@@ -30,6 +32,19 @@ def get_usable_slots(capacity: int, claims: Mapping[str, SlotClaim]) -> dict[str
         usable[cluster] = min(claim.granted, claim.occupied) + added
         free -= added
     return usable
+
+
+def get_grace_period(base: float, preemptions: int) -> float:
+    """Return the seconds for which a cluster may occupy other clusters' slots, after this many earlier preemptions.
+
+    The period doubles each time. Otherwise users who take turns on a slot restart each other's long tasks forever.
+
+    Examples
+    --------
+    >>> get_grace_period(120.0, preemptions=2)
+    480.0
+    """
+    return base * 2.0 ** min(preemptions, MAX_DOUBLINGS)
 
 
 def select_blockers(capacity: int, claims: Mapping[str, SlotClaim], retiring: Collection[str] = ()) -> list[str]:

@@ -158,6 +158,19 @@ def test_long_task_is_preempted(tmp_path):
             assert long.result(120)
 
 
+def test_long_tasks_of_two_users_finish(tmp_path):
+    """The users take turns on one slot, and each task is much longer than the grace period."""
+    with new_cluster(tmp_path) as cluster:
+        cluster.start_driver(DASK_COMPUTEMESH__CLUSTERS__GRACE_PERIOD="1s")
+        cluster.start_nodes("desk")
+        with (
+            cluster.dask_client(cluster.login("alice"), set_as_default=False) as alice,
+            cluster.dask_client(cluster.login("bob"), set_as_default=False) as bob,
+        ):
+            futures = [client.submit(time.sleep, 15) for client in (alice, bob)]
+            assert [future.result(240) for future in futures] == [None, None]
+
+
 def test_agent_kill_stops_worker(cluster: MeshHarness):
     cluster.start_nodes("desk", "rack")
     with cluster.dask_client() as client:
