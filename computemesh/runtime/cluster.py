@@ -5,7 +5,9 @@ from __future__ import annotations
 import os
 import sys
 import sysconfig
-from collections.abc import Callable
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -14,6 +16,8 @@ if TYPE_CHECKING:
 
 CREDENTIALS_VARIABLE = "COMPUTEMESH_CLUSTER_CREDENTIALS"
 """Names the directory with the cluster's credentials. The worker sets it for itself and its descendants."""
+SECEDE_VARIABLE = "COMPUTEMESH_SECEDE_FILE"
+SECEDE_POLL_INTERVAL = 0.1  # seconds
 
 _secede: Callable[[], None] | None = None
 
@@ -52,7 +56,31 @@ def add_package_directory(prefix: Path) -> None:
 def secede_task() -> None:
     """Free the slot of the task in this process, because it will wait for other tasks.
 
-    This is `distributed.secede` for task processes. Repeated calls, and calls in other processes, do nothing.
+    This is `distributed.secede` for task processes. Repeated calls do nothing. A call in a descendant of the task
+    process has an effect only during `allow_descendants_to_secede`.
     """
     if _secede is not None:
         _secede()
+    if marker := os.environ.get(SECEDE_VARIABLE):
+        with suppress(OSError):
+            Path(marker).touch()
+
+
+@contextmanager
+def allow_descendants_to_secede(marker: Path) -> Iterator[None]:
+    """Free this task's slot when a process that it starts calls `secede_task`. `marker` is a file to be created."""
+    finished = threading.Event()
+
+    def watch() -> None:
+        while not finished.wait(SECEDE_POLL_INTERVAL):
+            if marker.exists():
+                secede_task()
+                return
+
+    os.environ[SECEDE_VARIABLE] = str(marker)
+    threading.Thread(target=watch, name="computemesh-secede", daemon=True).start()
+    try:
+        yield
+    finally:
+        finished.set()
+        os.environ.pop(SECEDE_VARIABLE, None)

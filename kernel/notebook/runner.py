@@ -22,7 +22,7 @@ from nbclient.exceptions import CellExecutionError
 from computemesh.kernel.notebook.job import DENIED, NotebookJob, NotebookOutcome, fetched_marker, write_inputs
 from computemesh.kernel.notebook.provisioner import ForkProvisioner
 from computemesh.kernel.remote.context import InterruptScope, in_own_process, node_name
-from computemesh.runtime.cluster import secede_task
+from computemesh.runtime.cluster import allow_descendants_to_secede
 from computemesh.runtime.output import current_emitter
 
 if TYPE_CHECKING:
@@ -206,11 +206,11 @@ def execute(job: NotebookJob, state: bytes | None, files: bytes) -> NotebookOutc
     is recorded in the outputs.
     """
     node = node_name()
-    secede_task()  # The notebook can submit tasks, but its kernel is another process and cannot free this slot.
     scope = InterruptScope(job.submission_id)
     with (
         tempfile.TemporaryDirectory(prefix="computemesh-notebook-") as directory,
         tempfile.TemporaryDirectory(prefix="computemesh-states-") as state_directory,
+        allow_descendants_to_secede(Path(state_directory, "secede")),  # The kernel can submit tasks and wait for them.
     ):
         write_inputs(files, Path(directory), Path(state_directory))
         client = _ReportingClient(
