@@ -24,6 +24,7 @@ import logging
 import os
 import socket
 import threading
+import time
 from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
@@ -46,6 +47,7 @@ MAX_FRAME_SIZE = 64 * 2**20
 """Default limit for a received frame, in bytes."""
 _CHUNK_SIZE = 2**16
 _FRAMES_PER_YIELD = 100
+_MIN_PAUSE = 0.02  # seconds
 _DECODE_ERRORS = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 _NULL = msgspec.Raw(b"null")
 
@@ -252,20 +254,29 @@ class AsyncChannel(_BaseChannel):
             async with asyncio.timeout(timeout):
                 return (await asyncio.wrap_future(future)).decode(result_type)
 
-    async def serve(self, handler: Callable[[Any], object] = lambda message: None, once: bool = False) -> None:
+    async def serve(
+        self, handler: Callable[[Any], object] = lambda message: None, once: bool = False, max_load: float = 1.0
+    ) -> None:
         """Pass each message to `handler`, in order, until the peer disconnects. Then close the channel.
 
         The handler's return value or exception is the response to a request. An awaitable runs as a separate task.
         With `once`, close the channel after the first frame, valid or not. The handler must then be synchronous.
+        `max_load` is the fraction of this thread's time that the peer's messages may use.
         """
+        pause = 0.0
         try:
             while chunk := await self._reader.read(_CHUNK_SIZE):
                 for count, line in enumerate(self._split_lines(chunk), 1):
+                    start = time.thread_time()
                     if incoming := self._process_line(line):
                         self._dispatch(incoming, handler)
                     if once:
                         return
-                    if count % _FRAMES_PER_YIELD == 0:
+                    pause += (time.thread_time() - start) * (1 / max_load - 1)
+                    if pause > _MIN_PAUSE:
+                        await asyncio.sleep(pause)
+                        pause = 0.0
+                    elif count % _FRAMES_PER_YIELD == 0:
                         await asyncio.sleep(0)  # A flood must not block the event loop.
         except OSError:
             logger.debug("Lost the connection to the %s", self._peer, exc_info=True)

@@ -13,6 +13,7 @@ from computemesh.protocol.agent import (
     TakeSnapshot,
 )
 from computemesh.protocol.base import Message
+from computemesh.protocol.codec import encode
 from computemesh.protocol.scheduler import (
     MigrationRequest,
     MigrationStatusRelay,
@@ -22,6 +23,7 @@ from computemesh.protocol.scheduler import (
     TransferRequest,
 )
 
+MAX_REQUEST_SIZE = 4096  # bytes
 MAX_PENDING_MESSAGES = 100
 """Queue limit for each disconnected agent. The oldest messages are dropped."""
 
@@ -30,7 +32,8 @@ class MigrationRelay:
     """Translates scheduler requests into agent commands, and forwards the agents' status messages.
 
     `get_migration_address` returns an empty string for a node that accepts no migrations of `cluster`.
-    `send_to_agent` returns whether the agent is connected. Every command is limited to `cluster`.
+    `send_to_agent` returns whether the agent is connected. Every command is limited to `cluster`, and to the nodes
+    that `is_known` accepts.
     """
 
     def __init__(
@@ -39,16 +42,23 @@ class MigrationRelay:
         get_migration_address: Callable[[str], str],
         send_to_agent: Callable[[str, Message], bool],
         send_to_scheduler: Callable[[MigrationStatusRelay], None],
-        is_enrolled: Callable[[str], bool],
+        is_known: Callable[[str], bool],
     ) -> None:
-        self._cluster, self._is_enrolled = cluster, is_enrolled
+        self._cluster, self._is_known = cluster, is_known
         self._get_migration_address = get_migration_address
         self._send_to_agent, self._send_to_scheduler = send_to_agent, send_to_scheduler
         self._pending: dict[str, list[Message]] = {}
         """Undelivered messages by node. A process stays frozen until its agent receives the decision."""
 
     def handle_scheduler_message(self, message: TransferRequest) -> None:
-        """Forward a request to the agents involved."""
+        """Forward a request to the agents involved. The scheduler runs user code, so the request is untrusted."""
+        node = message.source if isinstance(message, MigrationRequest | SnapshotRequest) else message.node
+        if len(encode(message)) > MAX_REQUEST_SIZE:
+            return
+        if not self._is_known(node):
+            if isinstance(message, MigrationRequest | SnapshotRequest):
+                self._report_failure(message.transfer_id, node, "has no worker of this cluster")
+            return
         match message:
             case MigrationRequest():
                 self._start_migration(message)
@@ -65,7 +75,7 @@ class MigrationRelay:
                 )
 
     def _send_or_queue(self, node: str, message: Message) -> None:
-        if not self._send_to_agent(node, message) and self._is_enrolled(node):
+        if not self._send_to_agent(node, message):
             self._pending[node] = [*self._pending.get(node, ())[-MAX_PENDING_MESSAGES:], message]
 
     def _start_migration(self, request: MigrationRequest) -> None:

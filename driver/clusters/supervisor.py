@@ -35,6 +35,8 @@ MIN_RESTART_DELAY, MAX_RESTART_DELAY = 0.5, 30.0
 STABLE_UPTIME = 30.0
 """The restart delay doubles if the scheduler exits within this many seconds, and is reset otherwise."""
 MAX_MESSAGE_SIZE = 16 * 2**20
+MAX_LOAD = 0.2
+"""Fraction of the event loop's time that one scheduler's messages may use."""
 CONGESTED_BACKLOG, MAX_BACKLOG = 2**20, 64 * 2**20
 """Bytes that the scheduler has not read yet. It is killed above the second limit."""
 
@@ -178,7 +180,7 @@ class SchedulerSupervisor:
             reader, self._writer = await asyncio.open_unix_connection(self.sockets.link)
             self._channel = AsyncChannel(reader, self._writer, SchedulerToDriver, "scheduler", MAX_MESSAGE_SIZE)
             self._callbacks.on_connected()
-            await self._channel.serve(self._handle_message)
+            await self._channel.serve(self._handle_message, max_load=MAX_LOAD)
         self._channel = None
         await asyncio.sleep(STOP_GRACE_PERIOD)
         self.kill("a closed connection to the driver")

@@ -5,7 +5,12 @@ from __future__ import annotations
 from computemesh.driver.clusters.migration_relay import MigrationRelay
 from computemesh.protocol.agent import MigrationResolved, MigrationStatus, PrepareMigration, StartMigration
 from computemesh.protocol.base import Message
-from computemesh.protocol.scheduler import MigrationRequest, MigrationStatusRelay, ResolveMigrationRequest
+from computemesh.protocol.scheduler import (
+    MigrationRequest,
+    MigrationStatusRelay,
+    PruneSnapshotsRequest,
+    ResolveMigrationRequest,
+)
 
 REQUEST = MigrationRequest(transfer_id="t", name="m-1", source="a", target="b")
 
@@ -49,6 +54,14 @@ def test_disconnected_node_fails_migration() -> None:
         (status,) = peers.to_scheduler
         assert (status.phase, status.node) == ("failed", missing)
         assert missing in status.text
+
+
+def test_untrusted_requests_reach_no_agent() -> None:
+    peers = FakePeers("a", "b", "other")
+    peers.relay.handle_scheduler_message(PruneSnapshotsRequest(node="a", name="x" * 11_000_000, keep=()))
+    peers.relay.handle_scheduler_message(PruneSnapshotsRequest(node="other", name="m-1", keep=()))
+    peers.relay.handle_scheduler_message(MigrationRequest(transfer_id="t", name="m-1", source="other", target="b"))
+    assert peers.to_agents == []
 
 
 def test_resolution_is_sent_on_reconnect() -> None:
