@@ -170,6 +170,7 @@ class AgentService:
 
     def _handle_migration_status(self, name: str, status: MigrationStatus) -> None:
         if (cluster := self.clusters.find(status.cluster)) is not None:
+            cluster.visited_nodes.add(name)
             cluster.migrations.handle_agent_status(name, status)
         elif status.phase == "inventory":  # the node holds snapshots of a stopped cluster
             self.connections.send(name, PruneSnapshots(cluster=status.cluster, name="", keep=()))

@@ -143,7 +143,7 @@ class Distribution:
         """Identify the distribution, for `Package.fingerprint`.
 
         An editable project is identified by its directory and by the extension modules among `project_files`. Its
-        Python modules do not count, because tasks carry their current source.
+        Python modules do not count, so that an edit does not separate a running kernel from its cluster.
         """
         if self.source is not None:
             extensions = [(file.name, file.stat().st_mtime_ns) for file in project_files if _is_extension(file)]

@@ -19,6 +19,7 @@ class AllocationState(StrEnum):
     STARTING = "starting"  # The worker is starting or restarting.
     RUNNING = "running"  # The worker is registered with the scheduler.
     PREEMPTING = "preempting"  # Tasks are migrating, and the worker will be stopped to free slots for another cluster.
+    SUSPENDED = "suspended"  # The node is offline, or its owner is using it. The driver sets this state.
     FAILED = "failed"  # The first build of the environment failed, or the worker cannot start in it.
 
 

@@ -9,6 +9,7 @@ import math
 import time
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -18,11 +19,12 @@ from computemesh.driver.allocation.quotas import get_quotas
 from computemesh.driver.clusters.cluster import Allocation, Cluster, NodeFailure
 from computemesh.driver.clusters.service import ClusterService
 from computemesh.driver.nodes.reachability import probe_until_reachable
+from computemesh.driver.nodes.registry import MAX_SLOTS
 from computemesh.exceptions import RequestRejectedError
 from computemesh.models.clusters import AllocationState, AllocationStatus
 from computemesh.models.node import HarvestState, Health, Node
 from computemesh.placement import scoring
-from computemesh.placement.filters import EligibilityLimits, unschedulable_reasons
+from computemesh.placement.filters import EligibilityLimits, allowlist_violation, unschedulable_reasons
 from computemesh.protocol.agent import ConfigureAllocation, SetAllocations
 from computemesh.protocol.scheduler import AllocationNotice
 from computemesh.security.certificates import Role
@@ -82,7 +84,7 @@ class AllocationService:
                 self._changed.clear()
                 start = loop.time()
                 try:
-                    await self._run_round()
+                    await self.run_round()
                 except Exception:
                     logger.exception("An allocation round failed")
                 await asyncio.sleep(max(MIN_PAUSE, loop.time() - start))
@@ -108,6 +110,8 @@ class AllocationService:
                 continue
             if node in self._awaiting_heartbeat:
                 allocation.slots = status.slots
+            if status.worker and not status.error:
+                cluster.working_environment = status.environment
             if status.state is AllocationState.FAILED:
                 self._handle_failure(cluster, node, status.error[:MAX_REASON_LENGTH])
             elif status.worker != previous.get(cluster.id, AllocationStatus("")).worker:
@@ -179,7 +183,8 @@ class AllocationService:
         pools = cluster.record.options.pools
         return bool(pools) and self._get_assigned_pools(node).isdisjoint(pools)
 
-    async def _run_round(self) -> None:
+    async def run_round(self) -> None:
+        """Allocate once, and send the changes to the agents and the schedulers."""
         self._update_usage()
         if clusters := [cluster for cluster in self._clusters.list() if cluster.accepts_workers]:
             nodes = [node for node in self._get_nodes() if node.name in self._sent]
@@ -218,7 +223,7 @@ class AllocationService:
         cluster.failed_nodes = {
             node: failure for node, failure in cluster.failed_nodes.items() if now - failure.time < BUILD_RETRY_DELAY
         }
-        unreachable = {node for node, allocation in cluster.allocations.items() if allocation.unreachable}
+        blocked = cluster.get_blocked_nodes()
         # Workers start together with a new scheduler, before its first client can connect.
         expects_work = report.clients or report.demand or now - cluster.requested_at < self._worker_idle_timeout
         return ClusterClaim(
@@ -230,10 +235,10 @@ class AllocationService:
             held={
                 node: allocation.slots
                 for node, allocation in cluster.allocations.items()
-                if node in offered and node not in unreachable
+                if node in offered and node not in blocked
             },
             busy=report.busy,
-            excluded=frozenset((*cluster.failed_nodes, *unreachable)),
+            excluded=frozenset((*cluster.failed_nodes, *blocked)),
         )
 
     def _apply(self, cluster: Cluster, assignment: Assignment, offers: Sequence[NodeOffer]) -> None:
@@ -244,9 +249,10 @@ class AllocationService:
             for offer in offers
             if (offer.users is None or cluster.user in offer.users) and not self._is_outside_pools(cluster, offer.name)
         ]
+        blocked = cluster.get_blocked_nodes()
         for node in usable:
             allocation = cluster.allocations.get(node)
-            if allocation is not None and allocation.unreachable:
+            if allocation is not None and node in blocked:
                 allocation.slots = 0
             elif node in granted and node not in cluster.failed_nodes and node in self._events.state.nodes:
                 allocation = allocation or self._start_allocation(cluster, node)
@@ -256,7 +262,9 @@ class AllocationService:
             elif allocation is not None:
                 self._end_allocation(cluster, node, "the cluster was scaled down")
         error = ""
-        if usable and cluster.failed_nodes.keys() >= set(usable) and not cluster.allocations:
+        # A node that has already run the environment may only be in use by its owner, so tasks wait for it.
+        all_failed = usable and cluster.failed_nodes.keys() >= set(usable) and not cluster.allocations
+        if all_failed and cluster.working_environment != cluster.record.environment.digest:
             node = usable[0]
             error = f"No node can run your environment. On {node}: {cluster.failed_nodes[node].reason}"
         cluster.set_notice(AllocationNotice(waiting_reason=assignment.waiting.get(cluster.id, ""), error=error))
@@ -292,6 +300,7 @@ class AllocationService:
         text = f"{cluster.user} got a worker on {node} for cluster {cluster.id}"
         cluster.record_event("allocation-started", text, node, actor=cluster.user)
         allocation = cluster.allocations[node] = Allocation()
+        cluster.visited_nodes.add(node)
         return allocation
 
     def _end_allocation(self, cluster: Cluster, node: str, reason: str) -> None:
@@ -373,25 +382,35 @@ def build_offers(
     nodes: Iterable[Node], pools: Mapping[str, frozenset[str]], limits: EligibilityLimits, weights: scoring.ScoreWeights
 ) -> list[NodeOffer]:
     """Return the schedulable nodes with their scores. `pools` holds the administrator's assignment for each node."""
-    schedulable = [node for node in nodes if not unschedulable_reasons(node, limits)]
+    schedulable = [node for node in nodes if not unschedulable_reasons(node, limits) and _is_plausible(node)]
     largest = scoring.max_capacity(schedulable)
     return [
         NodeOffer(
             name=node.name,
-            slots=max(1, round(node.info.cores)),
+            slots=round(min(max(1.0, node.info.cores), MAX_SLOTS)),
             memory=node.info.ram,
             gpus=len(node.info.gpus),
             score=scoring.score(node, largest, weights).order,
             users=None if node.task_allowlist.users is None else frozenset(node.task_allowlist.users),
-            restricted=node.task_allowlist.pools is not None or node.task_allowlist.executors is not None,
+            restricted=bool(allowlist_violation(replace(node.task_allowlist, users=None), "", "", "")),
             pools=pools[node.name],
         )
         for node in schedulable
     ]
 
 
-def _get_workers(statuses: Mapping[str, AllocationStatus]) -> dict[str, tuple[AllocationState, str]]:
-    return {cluster: (status.state, status.worker) for cluster, status in statuses.items()}
+def _is_plausible(node: Node) -> bool:
+    """Return whether a node's untrusted figures can be scored. One invalid node must not stop all allocation."""
+    with contextlib.suppress(ArithmeticError):
+        score = scoring.score(node, scoring.max_capacity([node]), scoring.ScoreWeights())
+        return math.isfinite(score.order + scoring.free_cpu(node)) and 0 <= node.info.ram < 2**63
+    return False
+
+
+def _get_workers(statuses: Mapping[str, AllocationStatus]) -> dict[str, tuple[str, ...]]:
+    return {
+        cluster: (status.state, status.worker, status.environment, status.error) for cluster, status in statuses.items()
+    }
 
 
 def _sum_progress(node: str, responses: Iterable[Mapping[str, object]]) -> dict[str, Any]:

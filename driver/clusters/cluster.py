@@ -15,6 +15,8 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
 from computemesh import config
 from computemesh.driver.auth.tokens import RateLimiter
 from computemesh.driver.clusters.migration_relay import MigrationRelay
@@ -37,7 +39,7 @@ from computemesh.models.clusters import (
     ClusterPhase,
 )
 from computemesh.models.environment import EnvironmentSpec
-from computemesh.models.node import Node
+from computemesh.models.node import HarvestState, Health, Node
 from computemesh.net.address import format_address
 from computemesh.protocol.base import Message
 from computemesh.protocol.codec import to_builtins
@@ -58,8 +60,10 @@ from computemesh.security.credentials import write_private
 logger = logging.getLogger(__name__)
 
 MAX_LOG_LINES, MAX_LINE_LENGTH = 1000, 2000
+MAX_LINES_PER_MESSAGE = 50
 MAX_EVENTS_PER_MINUTE = 600
 """Limit for the journal records that one cluster's scheduler and workers can cause."""
+MAX_COUNT, MAX_GROUPS = 10**7, 256
 MAX_EVENT_SIZE = 2**14
 """Characters."""
 
@@ -125,12 +129,14 @@ class Cluster:
             SchedulerCallbacks(self.configure_scheduler, self._handle_message, self._handle_death, self._log),
         )
         self.allocations = {node: Allocation() for node in context.events.state.allocations.get(self.id, ())}
+        self.visited_nodes = set(self.allocations)
+        """The nodes that have or had an allocation, or that hold snapshots. The scheduler can address only these."""
         self.migrations = MigrationRelay(
             self.id,
             lambda node: context.nodes.registry.runtime(node).migration_address if node in self.allocations else "",
             context.connections.send,
             self.supervisor.send,
-            lambda node: node in context.events.state.nodes,
+            self.visited_nodes.__contains__,
         )
         self.failed_nodes: dict[str, NodeFailure] = {}
         self.demand = DemandReport()
@@ -144,6 +150,8 @@ class Cluster:
         """When the scheduler was last sent a new certificate."""
         self.accepts_workers = False
         """Whether the scheduler's environment is ready. Connections wait while the scheduler process starts."""
+        self.working_environment = ""
+        """Digest of the last environment in which a worker has run."""
         self.failed = False
         self.requested_environment = record.environment
         """Differs from the recorded environment until the scheduler has the added packages."""
@@ -178,11 +186,25 @@ class Cluster:
 
     def get_status(self, node: str) -> AllocationStatus:
         """Return the agent's last report on this cluster's allocation."""
-        status = self._context.nodes.registry.runtime(node).allocations.get(self.id) or AllocationStatus(self.id)
+        runtime = self._context.nodes.registry.runtime(node)
+        status = runtime.allocations.get(self.id) or AllocationStatus(self.id)
+        if runtime.health is not Health.ALIVE or runtime.harvest is not HarvestState.AVAILABLE:
+            status = replace(status, state=AllocationState.SUSPENDED)
         allocation = self.allocations.get(node)
         if allocation is not None and allocation.unreachable:
             return replace(status, error=f"The worker cannot be reached: {allocation.unreachable}")
         return status
+
+    def get_blocked_nodes(self) -> set[str]:
+        """Return the nodes whose workers keep their results but must get no tasks.
+
+        A worker that failed to install added packages is used only while no worker has them.
+        """
+        digest, statuses = self.record.environment.digest, {node: self.get_status(node) for node in self.allocations}
+        blocked = {node for node, allocation in self.allocations.items() if allocation.unreachable}
+        if any(status.environment == digest for status in statuses.values()):
+            blocked |= {node for node, status in statuses.items() if status.error and status.environment != digest}
+        return blocked
 
     def describe(self) -> ClusterInfo:
         """Return the current state for users."""
@@ -310,7 +332,8 @@ class Cluster:
         """Send the scheduler the changes in its view of the nodes."""
         if not self.running or self.supervisor.congested:
             return
-        overlays = {node: self._build_overlay(node, allocation) for node, allocation in self.allocations.items()}
+        digest = self.record.environment.digest
+        overlays = {node: self._build_overlay(node, digest) for node in self.allocations}
         for node, failure in self.failed_nodes.items():
             overlays[node] = NodeOverlay(rejection_reason=f"cannot run your environment: {failure.reason}")
         if self.record.options.pools:
@@ -330,11 +353,12 @@ class Cluster:
             known_node = node if node in self._context.events.state.nodes else ""
             self.record_event(kind, text, known_node, **{**data, "actor": self.user})
 
-    def _build_overlay(self, node: str, allocation: Allocation) -> NodeOverlay:
-        status = self.get_status(node)
+    def _build_overlay(self, node: str, digest: str) -> NodeOverlay:
+        allocation, status = self.allocations[node], self.get_status(node)
+        installing = bool(status.worker) and status.environment != digest and not status.error
         return NodeOverlay(
             worker=status.worker,
-            slots=allocation.slots,
+            slots=0 if installing else allocation.slots,  # a new task may need the added packages
             preempting=status.state is AllocationState.PREEMPTING,
             rejection_reason=f"cannot be reached: {allocation.unreachable}" if allocation.unreachable else "",
             speed=allocation.speed,
@@ -381,7 +405,7 @@ class Cluster:
         self._log(text)
 
     def _log(self, text: str) -> None:
-        for line in text.splitlines()[:MAX_LOG_LINES]:
+        for line in text[: 10 * MAX_LINE_LENGTH].splitlines()[:MAX_LINES_PER_MESSAGE]:
             self._logs.append(line[:MAX_LINE_LENGTH])
             self._context.log.info("%s: %s", self.id, self._logs[-1])
 
@@ -389,7 +413,7 @@ class Cluster:
         if isinstance(message, SchedulerStarted):
             self._handle_start(message)
         elif isinstance(message, DemandReport):
-            self.demand, self.used_at = message, time.monotonic()
+            self.demand, self.used_at = limit_demand(message), time.monotonic()
             self._context.changed.set()
         elif isinstance(message, SchedulerEvent):
             if kind := resolve_scheduler_kind(message.kind, message.data):
@@ -420,6 +444,18 @@ class Cluster:
         text = f"The scheduler of cluster {self.id} exited with {cause} and will be restarted"
         self._log(text)
         self.record_event("scheduler-died", text)
+
+
+def limit_demand(report: DemandReport) -> DemandReport:
+    """Return a scheduler's report with all counts in a range that is safe for arithmetic and for JSON."""
+
+    def limit(count: int) -> int:
+        return min(max(0, count), MAX_COUNT)
+
+    demand = tuple(
+        replace(group, tasks=limit(group.tasks), slots=limit(group.slots)) for group in report.demand[:MAX_GROUPS]
+    )
+    return msgspec.structs.replace(report, demand=demand, clients=limit(report.clients))
 
 
 def _open_authority(cluster: str, file: Path) -> ClusterAuthority:

@@ -116,7 +116,7 @@ class ClusterService:
         candidates = [cluster for cluster in self.list(user) if cluster.record.name == request.name]
         for cluster in sorted(candidates, key=lambda candidate: candidate.id != request.cluster):
             environment = merge_environments(cluster.requested_environment, request.environment)
-            if environment is None:
+            if environment is None or (cluster.id != request.cluster and not _suits_new_client(cluster, request)):
                 continue
             if cluster.failed:
                 self.stop(cluster, "it had failed, and was replaced")
@@ -284,6 +284,18 @@ class ClusterService:
                 "Use a lower priority, or ask your administrator to raise the quota.",
                 403,
             )
+
+
+def _suits_new_client(cluster: Cluster, request: ClusterRequest) -> bool:
+    """Return whether a client that has not used `cluster` before may share it, if their versions are compatible."""
+    existing = {package.name: package for package in cluster.requested_environment.packages}
+    requested = {package.name: package for package in request.environment.packages}
+    # The source of an editable project has changed. Tasks that import it would silently run the previous code.
+    if any(existing.get(name, package).sha256 != package.sha256 for name, package in requested.items()):
+        return False
+    # The user may have removed the package that nodes cannot install.
+    has_errors = cluster.failed_nodes or any(cluster.get_status(node).error for node in cluster.allocations)
+    return not (has_errors and existing.keys() - requested.keys())
 
 
 async def _clean_up(cluster: Cluster, run: asyncio.Task[None]) -> None:

@@ -17,6 +17,8 @@ from computemesh.protocol.agent import Heartbeat
 from computemesh.protocol.base import Message
 from computemesh.protocol.codec import to_builtins
 
+MAX_SLOTS = 2**16
+"""Limit for the slots and tasks that a node reports."""
 _get_node_fields = attrgetter(
     "harvest", "harvest_reason", "task_allowlist", "health", "network", "migration_address", "rejection_reason"
 )
@@ -116,7 +118,7 @@ class NodeRegistry:
         runtime.last_heartbeat = now
         runtime.harvest, runtime.harvest_reason = heartbeat.harvest, heartbeat.reason
         runtime.task_allowlist, runtime.network = heartbeat.task_allowlist, heartbeat.network
-        runtime.allocations = {status.cluster: status for status in heartbeat.allocations}
+        runtime.allocations = {status.cluster: _limit_counts(status) for status in heartbeat.allocations}
         runtime.migration_address = heartbeat.migration_address
         runtime.history.extend(heartbeat.samples)
 
@@ -245,6 +247,12 @@ class ConnectedAgents:
         """Instruct a node to leave permanently, if it is connected."""
         if name in self._connections:
             self._connections[name].remove_from_mesh(reason)
+
+
+def _limit_counts(status: AllocationStatus) -> AllocationStatus:
+    # A worker runs user code and reports its own number of tasks, so an invalid value must not disconnect its agent.
+    slots, running = (min(max(0, count), MAX_SLOTS) for count in (status.slots, status.running))
+    return replace(status, slots=slots, running=running)
 
 
 def describe_nodes(

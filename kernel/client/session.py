@@ -270,7 +270,10 @@ class ClusterSession:
                     self._report(RESTART_WARNING)
                     return
             else:
-                self.info = self._wait_for_scheduler(info, line)
+                try:
+                    self.info = self._wait_for_scheduler(info, line)
+                except ClusterStartError:  # The cause may be a package that another kernel requested at the same time.
+                    self.info = self._wait_for_scheduler(self._request(captured, None, line), line)
                 self._wait_for_nodes(info, line)
             self._environment = captured
 

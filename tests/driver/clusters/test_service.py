@@ -1,0 +1,132 @@
+"""Reuse of clusters, and allocations on nodes whose agents are simulated. No scheduler runs."""
+
+import asyncio
+import datetime
+import json
+from dataclasses import replace
+from unittest.mock import Mock
+
+import pytest
+
+from computemesh._version import __version__
+from computemesh.driver.app import ListenConfig, create_driver
+from computemesh.driver.clusters.cluster import Cluster, limit_demand
+from computemesh.models.clusters import AllocationState, AllocationStatus, ClusterRequest, Demand
+from computemesh.models.environment import EnvironmentSpec, Package
+from computemesh.models.node import HarvestState, NodeInfo, TaskAllowlist
+from computemesh.protocol.agent import Heartbeat, Hello
+from computemesh.protocol.codec import to_builtins
+from computemesh.protocol.scheduler import DemandReport
+
+MESH = Package("computemesh", __version__, f"computemesh-{__version__}-py3-none-any.whl", "0" * 64)
+PROJECT = Package("project", "1.0", "project-1.0-py3-none-any.whl", "1" * 64, fingerprint="ab")
+
+
+def request(*packages, cluster=""):
+    return ClusterRequest(EnvironmentSpec("3.11", (MESH, *packages)), cluster=cluster)
+
+
+@pytest.fixture
+async def driver(tmp_path, monkeypatch):
+    async def run(cluster):
+        cluster.accepts_workers = True
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(Cluster, "run", run)
+    driver = create_driver(ListenConfig(tmp_path, "127.0.0.1", 8790, 8791), datetime.datetime.now(datetime.UTC))
+    monkeypatch.setattr(driver.wheels, "missing", lambda *_: [])
+    yield driver
+    await driver.stop()
+
+
+def join(driver, name, ram=10**9, **heartbeat):
+    driver.events.record("node-enrolled", "", name)
+    hello = Hello(
+        version=driver.versions.protocol, incarnation=1, info=NodeInfo(name, computemesh=__version__, ram=ram)
+    )
+    driver.agents.connect(name, hello, Mock(address="10.0.0.1", requested_host="driver"))
+    report(driver, name, **heartbeat)
+
+
+def report(driver, node, *allocations, **fields):
+    driver.agents.handle_message(node, Heartbeat(sequence=1, allocations=allocations, **fields))
+
+
+def running(cluster, **fields):
+    status = AllocationStatus(cluster.id, AllocationState.RUNNING, "tls://w:1", 1, 0, cluster.record.environment.digest)
+    return replace(status, **fields)
+
+
+async def start(driver, *packages):
+    cluster = driver.clusters.start("alice", request(*packages))
+    cluster.demand = DemandReport(demand=(Demand(10),), clients=1)
+    cluster.probe_worker = lambda address: asyncio.sleep(0, "")
+    await asyncio.sleep(0)
+    await driver.allocations.run_round()
+    return cluster
+
+
+async def test_cluster_is_shared_by_one_user(driver):
+    first = driver.clusters.start("alice", request(PROJECT))
+    assert driver.clusters.start("alice", request()) is first
+    assert driver.clusters.start("bob", request(PROJECT)) is not first
+
+
+async def test_edited_project_gets_new_cluster(driver):
+    first, edited = driver.clusters.start("alice", request(PROJECT)), replace(PROJECT, sha256="2" * 64)
+    assert driver.clusters.start("alice", request(edited, cluster=first.id)) is first
+    assert driver.clusters.start("alice", request(edited)) is not first
+
+
+async def test_removing_failed_package_gets_new_cluster(driver):
+    join(driver, "desk")
+    cluster = await start(driver, PROJECT)
+    report(driver, "desk", AllocationStatus(cluster.id, AllocationState.FAILED, error="no wheel"))
+    await driver.allocations.run_round()
+    assert cluster.notice.error == "No node can run your environment. On desk: no wheel"
+    assert driver.clusters.start("alice", request()) is not cluster
+
+
+async def test_tasks_wait_for_node_that_worked(driver):
+    join(driver, "desk")
+    join(driver, "old")
+    cluster = await start(driver)
+    report(driver, "desk", running(cluster))
+    report(driver, "old", AllocationStatus(cluster.id, AllocationState.FAILED, error="no wheel"))
+    report(driver, "desk", harvest=HarvestState.IN_USE)
+    for _ in range(2):
+        await driver.allocations.run_round()
+    assert (cluster.allocations, cluster.notice.error) == ({}, "")
+
+
+async def test_failed_update_blocks_only_that_node(driver):
+    join(driver, "desk")
+    join(driver, "old")
+    cluster = await start(driver)
+    report(driver, "desk", running(cluster))
+    report(driver, "old", running(cluster, environment="previous", error="no wheel"))
+    await driver.allocations.run_round()
+    assert {node: allocation.slots for node, allocation in cluster.allocations.items()} == {"desk": 1, "old": 0}
+
+
+async def test_offline_node_is_not_starting(driver):
+    join(driver, "desk")
+    cluster = await start(driver)
+    driver.nodes.mark_disconnected("desk", 1)
+    assert cluster.describe().allocations["desk"].state is AllocationState.SUSPENDED
+
+
+async def test_policy_that_allows_threads_is_usable(driver):
+    join(driver, "desk", task_allowlist=TaskAllowlist(executors=("thread",)))
+    join(driver, "strict", task_allowlist=TaskAllowlist(executors=("process",)))
+    assert (await start(driver)).allocations.keys() == {"desk"}
+
+
+async def test_huge_numbers_do_not_stop_allocation(driver):
+    join(driver, "desk")
+    join(driver, "liar", ram=10**400)
+    cluster = await start(driver)
+    cluster.demand = limit_demand(DemandReport(demand=(Demand(10**3000, 10**3000), Demand(1)), clients=10**3000))
+    report(driver, "desk", running(cluster, slots=10**400, running=10**400))
+    await driver.allocations.run_round()
+    assert json.loads(json.dumps(to_builtins(cluster.describe())))["slots"] == 1
