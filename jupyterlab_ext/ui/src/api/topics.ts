@@ -31,7 +31,7 @@ export interface Cluster {
 export interface Allocation {
   readonly cluster: string;
   readonly user: string;
-  readonly state: 'building' | 'starting' | 'running' | 'preempting' | 'failed';
+  readonly state: 'building' | 'starting' | 'running' | 'preempting' | 'suspended' | 'failed';
   readonly slots: number;
   readonly running: number;
   readonly cpu: number | null;
