@@ -135,7 +135,7 @@ async def has_scheduler_exited(security: ClusterSecurity) -> bool:
             _, writer = await asyncio.open_connection(host, port, ssl=context, server_hostname=security.cluster)
     except OSError as error:
         return isinstance(error, ConnectionError | ssl.SSLEOFError)
-    writer.close()
+    writer.transport.abort()
     return False
 
 

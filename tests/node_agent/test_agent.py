@@ -173,7 +173,9 @@ async def test_worker_follows_new_scheduler(mesh: Mesh) -> None:
 async def test_worker_restarts_after_scheduler_loss(mesh: Mesh) -> None:
     agent = await mesh.join("n1", "--plain-logs", "--dedicated")
     await mesh.wait_for_worker(agent)
-    await mesh.scheduler.close()
+    mesh.scheduler.stop()  # As in a crash, the scheduler does not tell its workers to close.
+    for stream in mesh.scheduler.stream_comms.values():
+        stream.abort()
     await async_wait_for(lambda: "lost the connection to its scheduler" in agent.log())
     async with tls_cluster(mesh.driver) as second:
         mesh.driver.allocate()
