@@ -53,6 +53,8 @@ _MODE_ARGUMENT: dict[str | int, int] = {
 _CREATE_MODE_ARGUMENT = {"open": 2, "openat": 3}
 """Index of the mode argument. For the open calls, the mode applies only if the preceding flags create a file."""
 
+_UNMEASURED_MEMORY = ("memfd_create", "memfd_secret", "shmget", "msgget", "semget")
+"""Calls that allocate memory outside the resident set of any process."""
 _UNCHECKED_BY_LANDLOCK = (
     "chmod", "fchmod", "fchmodat", "chown", "fchown", "lchown", "fchownat", "chown32", "fchown32", "lchown32",
     "setxattr", "lsetxattr", "fsetxattr", "removexattr", "lremovexattr", "fremovexattr",
@@ -110,12 +112,13 @@ def deny_host_access(namespaces: bool, installs: bool = False) -> None:
     """Add a stricter filter to that of `deny`.
 
     The process can no longer connect to Unix sockets, such as those of systemd or Docker, or leave its process group.
+    It also cannot create memory files or System V IPC objects.
 
     Parameters
     ----------
     namespaces
         Whether namespaces hide the host's files and processes. If not, the filter also blocks changes to file
-        metadata, and signals and resource limits for other processes.
+        metadata, and signals to other processes.
     installs
         Whether blocked changes of modes and timestamps report success, without having an effect. Installers
         otherwise fail to copy files.
@@ -130,6 +133,8 @@ def deny_host_access(namespaces: bool, installs: bool = False) -> None:
         def block(call: str | int, *conditions: _Compare) -> None:
             _add_rule(seccomp, rules, call, errno.EPERM, *conditions)
 
+        for name in _UNMEASURED_MEMORY:
+            block(name)
         block("setsid")
         block("setpgid")
         block("socket", _int_equals(0, socket.AF_UNIX))
@@ -141,8 +146,6 @@ def deny_host_access(namespaces: bool, installs: bool = False) -> None:
                 _add_rule(seccomp, rules, call, 0 if ignored else errno.EPERM)
             for name in ("kill", "tgkill", "rt_sigqueueinfo", "rt_tgsigqueueinfo"):
                 block(name, _Compare(0, _SCMP_CMP_NE, os.getpid(), 0))
-            # Block calls that name a process (argument 0) and pass a new limit (argument 2).
-            block("prlimit64", _Compare(0, _SCMP_CMP_NE, 0, 0), _Compare(2, _SCMP_CMP_NE, 0, 0))
             for name, commands in _SET_SIGNAL_OWNER.items():
                 for command in commands:
                     block(name, _int_equals(1, command))
@@ -187,6 +190,8 @@ def _default_rules() -> Iterator[tuple[ctypes.CDLL, int]]:
             _add_rule(seccomp, rules, "socket", errno.EPERM, _int_equals(0, family))
         for request in _TERMINAL_INJECTION_IOCTLS:
             _add_rule(seccomp, rules, "ioctl", errno.EPERM, _int_equals(1, request))
+        # Block calls that name a process (argument 0) and pass a new limit (argument 2). Landlock allows them.
+        _add_rule(seccomp, rules, "prlimit64", errno.EPERM, *(_Compare(index, _SCMP_CMP_NE, 0, 0) for index in (0, 2)))
         # A setuid file would give the sandbox user's permissions to any account that runs it outside the sandbox.
         for call, index in _MODE_ARGUMENT.items():
             _add_rule(seccomp, rules, call, errno.EPERM, _has_bit(index, stat.S_ISUID))

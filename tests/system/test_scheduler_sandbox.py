@@ -35,6 +35,7 @@ ATTACKS = {
     "ptrace": "assert ctypes.CDLL(None).ptrace(0x4206, driver, 0, 0) == 0",
     "signal": "os.kill(driver, 0)",
     "prlimit": "resource.prlimit(driver, resource.RLIMIT_CORE, (0, 0))",
+    "memory file": "os.memfd_create('hidden')",
     "Unix socket": "socket.socket(socket.AF_UNIX)",
     "datagram socket pair": "socket.socketpair(type=socket.SOCK_DGRAM)",
     "leave the process group": "subprocess.run('true', start_new_session=True)",
