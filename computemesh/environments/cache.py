@@ -36,6 +36,7 @@ from computemesh.environments import files
 from computemesh.environments.distributions import hash_values
 from computemesh.environments.interpreters import Interpreter
 from computemesh.models.environment import EnvironmentSpec, Package
+from computemesh.utils.directories import remove_tree
 
 T = TypeVar("T")
 
@@ -175,4 +176,4 @@ class CacheDirectory:
     def empty_trash(self) -> None:
         """Remove the discarded directories. This can take seconds."""
         for entry in self.root.glob("trash/*"):
-            files.remove(entry)
+            remove_tree(entry)

@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import contextlib
 import os
-import shutil
 import stat
-import sys
 from pathlib import Path
 
-MAX_METADATA_SIZE = 2**25
+from computemesh.utils.directories import remove_tree
+
+MAX_METADATA_SIZE = 2**24
+"""Characters. This is enough for a RECORD file with about 100,000 entries."""
 LIBRARY_DIRECTORY = "libraries"
 """The name of the node's library in the cache."""
 
@@ -52,47 +53,26 @@ def find_directory(root: Path, *names: str) -> Path | None:
     return root
 
 
-def read_text(path: Path) -> str:
-    """Return the start of a regular file, or an empty string for anything else."""
+def read_text(path: Path, limit: int = MAX_METADATA_SIZE) -> str:
+    """Return up to `limit` characters of a regular file, or an empty string for anything else."""
     try:
         flags = os.O_RDONLY | getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_NONBLOCK", 0)
         with os.fdopen(os.open(path, flags), encoding="utf-8", errors="replace") as file:
             status = os.fstat(file.fileno())
-            return file.read(min(status.st_size, MAX_METADATA_SIZE)) if stat.S_ISREG(status.st_mode) else ""
+            return file.read(min(status.st_size, limit)) if stat.S_ISREG(status.st_mode) else ""
     except OSError:
         return ""
 
 
-def measure_size(directory: Path) -> int:
-    """Return the total size in bytes of the files below `directory`."""
-    total = 0
-    with contextlib.suppress(OSError, RecursionError):
-        if not is_directory(directory):
-            return 0
-        if sys.platform == "win32":
-            return sum(file.lstat().st_size for file in directory.rglob("*"))
-        for _, _, names, descriptor in os.fwalk(directory):
-            for name in names:
-                with contextlib.suppress(OSError):
-                    total += os.stat(name, dir_fd=descriptor, follow_symlinks=False).st_size
-    return total
-
-
-def remove(path: Path) -> None:
-    """Remove a directory, file or link, as far as possible."""
-    with contextlib.suppress(OSError, RecursionError):
-        if is_directory(path):
-            shutil.rmtree(path, ignore_errors=True)
-        else:
-            path.unlink()
-
-
 def merge_directory(source: Path, target: Path) -> None:
     """Move the entries of `source` into `target`. Directories that exist in both, such as namespaces, are merged."""
-    for entry in sorted(source.iterdir(), key=lambda path: path.name.endswith(".dist-info")):  # Metadata goes last.
-        destination = target / entry.name
+    pending = [(source, target)]
+    while pending:
+        entry, destination = pending.pop()
         if is_directory(entry) and is_directory(destination):
-            merge_directory(entry, destination)
+            # Metadata is moved last.
+            children = sorted(entry.iterdir(), key=lambda path: not path.name.endswith(".dist-info"))
+            pending += [(child, destination / child.name) for child in children]
         else:
-            remove(destination)
+            remove_tree(destination)
             entry.rename(destination)

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from computemesh.sandbox.layers import select_free_uid
 from computemesh.security.credentials import write_private
+from computemesh.utils.directories import walk
 
 logger = logging.getLogger(__name__)
 
@@ -39,8 +40,6 @@ def change_owner(directory: Path, uid: int) -> None:
     """Give `directory` and its contents to `uid`, unless that user already owns the directory."""
     if directory.lstat().st_uid == uid:
         return
-    # With directory descriptors, a symbolic link cannot redirect chown to other files.
-    for _, _, files, descriptor in os.fwalk(directory, topdown=False):
-        for name in files:
-            os.chown(name, uid, uid, dir_fd=descriptor, follow_symlinks=False)
-        os.fchown(descriptor, uid, uid)
+    # `directory` comes last, so an interrupted call is repeated.
+    for parent, name, _ in walk(directory):
+        os.chown(name, uid, uid, dir_fd=parent, follow_symlinks=False)

@@ -12,7 +12,6 @@ import asyncio
 import contextlib
 import itertools
 import os
-import shutil
 import signal
 import subprocess
 import tempfile
@@ -28,11 +27,11 @@ from tornado.netutil import bind_unix_socket
 from computemesh.driver.clusters.router import get_connections_socket
 from computemesh.environments.builder import PreparedEnvironment
 from computemesh.exceptions import ConfigurationError
-from computemesh.sandbox import scratch
 from computemesh.sandbox.layers import Layer
 from computemesh.sandbox.scheduler import SchedulerSandbox
 from computemesh.sandbox.selection import boot_id
 from computemesh.security.credentials import write_private
+from computemesh.utils.directories import remove_tree
 from computemesh.utils.errors import log_and_suppress
 
 CONNECTION_BACKLOG = 1024
@@ -207,10 +206,9 @@ def create_work_directory() -> Path:
 def remove_work_directory(work: Path) -> None:
     """Remove the result of `create_work_directory`."""
     # Leftovers must not prevent a restart: the next scheduler gets a new directory.
-    with log_and_suppress(OSError, RecursionError):
+    with log_and_suppress(OSError):
         _check_owner(work)
-        scratch.remove(work)
-        shutil.rmtree(work)
+        remove_tree(work)
 
 
 async def read_lines(pipe: IO[bytes] | None) -> AsyncIterator[str]:

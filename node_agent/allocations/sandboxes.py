@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import itertools
-import shutil
 from dataclasses import replace
 from pathlib import Path
 
 from computemesh.node_agent.migration.container.mounts import kill_orphans
-from computemesh.sandbox import scratch
 from computemesh.sandbox.layers import Sandbox
 from computemesh.sandbox.users import SandboxUsers
+from computemesh.utils.directories import remove_tree
 
 
 class SandboxFactory:
@@ -36,13 +35,11 @@ class SandboxFactory:
 
     def remove(self, sandbox: Sandbox) -> None:
         """Delete a sandbox's work directory. Its processes must have exited."""
-        sandbox.clean_up()
-        shutil.rmtree(sandbox.work, ignore_errors=True)
+        remove_tree(sandbox.work)
 
     def remove_stale(self) -> None:
         """Remove the processes and files that a crashed agent left behind. Call this before `create`."""
         self.prepare()
         for work in self._template.work.glob("[0-9]*"):
             kill_orphans(work / "tasks")
-            scratch.remove(work)
-            shutil.rmtree(work, ignore_errors=True)
+            remove_tree(work)

@@ -31,7 +31,7 @@ from computemesh.node_agent.monitor.accounting import read_pss
 from computemesh.node_agent.platforms.linux import namespaces
 from computemesh.node_agent.platforms.processes import walk_tree
 from computemesh.sandbox import scratch, seccomp
-from computemesh.sandbox.scratch import directory_size
+from computemesh.utils.directories import measure_size
 
 MEMORY_HEADROOM = 128 << 20
 """Bytes that must remain free during a dump or restore."""
@@ -283,7 +283,7 @@ class ManifestBuilder:
         if _get_available_memory() < memory // 2 + MEMORY_HEADROOM:  # Half, because images are freed as they are sent.
             raise MigrationError(f"the node has too little free memory to dump {memory >> 20} MiB")
         with namespaces.filesystem_user(self.container.uid):
-            disk = directory_size(str(directory))
+            disk = measure_size(directory)
         manifest = self._build(paths, memory, disk)
         return manifest if uses_gpu else replace(manifest, gpus="")
 

@@ -9,7 +9,6 @@ import asyncio
 import contextlib
 import logging
 import os
-import shutil
 import signal
 from collections import Counter
 from collections.abc import Callable, Coroutine, Iterable, Mapping
@@ -28,6 +27,7 @@ from computemesh.node_agent.platforms.processes import KILL, get_process_state
 from computemesh.protocol.agent import MigrationStatus
 from computemesh.protocol.base import Message, NodeEvent
 from computemesh.protocol.worker import ProcessExited, ProcessStarted
+from computemesh.utils.directories import remove_tree
 from computemesh.utils.errors import log_and_suppress
 
 logger = logging.getLogger(__name__)
@@ -222,7 +222,7 @@ class ProcessRegistry:
             # The processes exited with the helper, so only files remain.
             if self.allocation is not None:
                 directory = Path(self.allocation.container.tasks_directory, name)
-                await self.run_in_thread(lambda: shutil.rmtree(directory, ignore_errors=True))
+                await self.run_in_thread(lambda: remove_tree(directory))
         finally:
             self.removing -= Counter([name])
 

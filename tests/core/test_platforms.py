@@ -6,7 +6,6 @@ import subprocess
 import sys
 from pathlib import PureWindowsPath
 from types import SimpleNamespace
-from unittest.mock import Mock
 
 import pytest
 
@@ -14,7 +13,7 @@ from computemesh.kernel.serialization import modules as local_modules
 from computemesh.node_agent.platforms import services as service
 from computemesh.node_agent.resources.capacity import Capacity, CpuShare
 from computemesh.node_agent.resources.manager import make_environment
-from computemesh.sandbox import scratch
+from computemesh.utils import directories
 
 
 def run_python(code, **environment):
@@ -22,15 +21,13 @@ def run_python(code, **environment):
     return subprocess.run(command, env=os.environ | environment, capture_output=True, encoding="utf-8", timeout=90)
 
 
-def test_size_without_st_blocks(monkeypatch):
-    entry = SimpleNamespace(stat=lambda follow_symlinks: SimpleNamespace(st_size=123, st_mode=0o100644))
-    monkeypatch.setattr(scratch, "_entries", lambda directory: [entry])
-    assert scratch.directory_size("work") == 123
-
-
-def test_unreadable_directory_without_o_path(monkeypatch):
-    monkeypatch.setattr(scratch, "os", SimpleNamespace(open=os.open, scandir=Mock(side_effect=PermissionError)))
-    assert scratch.directory_size("work") == 0
+def test_directories_without_descriptors(monkeypatch, tmp_path):
+    monkeypatch.setattr(directories, "HAS_DESCRIPTORS", False)
+    (tmp_path / "work").mkdir()
+    (tmp_path / "work" / "file").write_bytes(bytes(123))
+    assert directories.measure_size(tmp_path / "work") == 123
+    directories.remove_tree(tmp_path / "work")
+    assert not (tmp_path / "work").exists()
 
 
 def test_worker_uses_utf8():

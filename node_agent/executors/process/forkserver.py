@@ -14,7 +14,6 @@ import contextlib
 import json
 import os
 import select
-import shutil
 import signal
 import socket
 import sys
@@ -33,6 +32,7 @@ from computemesh.node_agent.platforms.processes import (
     signal_group,
 )
 from computemesh.sandbox.confinement import Confinement, confine_task_process
+from computemesh.utils.directories import remove_tree
 
 FORK, PRELOAD_DEFERRED = b"f", b"p"  # `preload.DEFERRED_GROUP` explains deferred modules.
 CLEANUP_TIMEOUT = 10.0
@@ -143,7 +143,7 @@ def _reap(control: socket.socket, children: set[int], confinement: Confinement |
         children.discard(pid)
         signal_group(pid, signal.SIGKILL)
         if confinement is not None:
-            shutil.rmtree(Path(confinement.tasks, str(pid)), ignore_errors=True)
+            remove_tree(Path(confinement.tasks, str(pid)))
         report = {"pid": pid, "code": os.waitstatus_to_exitcode(status), "cpu": usage.ru_utime + usage.ru_stime}
         with contextlib.suppress(OSError):  # the main loop detects a closed socket
             control.sendall(json.dumps(report).encode() + b"\n")

@@ -8,7 +8,6 @@ from __future__ import annotations
 import fcntl
 import os
 import re
-import shutil
 import socket
 import stat
 import struct
@@ -32,6 +31,7 @@ from computemesh.node_agent.migration.helper.settings import (
 )
 from computemesh.node_agent.platforms.linux import namespaces
 from computemesh.sandbox.layers import SYSTEM
+from computemesh.utils.directories import remove_tree
 
 MAX_CONNECTIONS_PER_USER = 64
 """An agent has one connection for each allocation."""
@@ -213,9 +213,9 @@ def _lock_tasks_directory(name: str, uid: int) -> Iterator[Path]:
         # Clean up after a helper that was killed.
         mounts.kill_orphans(directory / "tasks")
         for leftover in directory.iterdir():
-            shutil.rmtree(leftover, ignore_errors=True)
+            remove_tree(leftover)
         (directory / "tasks").mkdir(mode=0o711)
         yield directory / "tasks"
     finally:
-        shutil.rmtree(directory, ignore_errors=True)
+        remove_tree(directory)
         os.close(lock)

@@ -12,7 +12,6 @@ from __future__ import annotations
 import json
 import os
 import secrets
-import shutil
 import signal
 import socket
 import stat
@@ -57,6 +56,7 @@ from computemesh.node_agent.platforms import processes
 from computemesh.protocol.channel import Channel, Incoming, close_fd
 from computemesh.sandbox import scratch
 from computemesh.security.certificates import Peer, Role
+from computemesh.utils.directories import remove_tree
 from computemesh.utils.errors import log_and_suppress
 
 LAUNCH_TIMEOUT = 60.0
@@ -199,7 +199,7 @@ class HelperServer:
             )
             result = json.loads(process.stdout) if process.returncode == 0 else {}
             if "pid" not in result:
-                shutil.rmtree(directory, ignore_errors=True)
+                remove_tree(directory)
                 reason = result.get("error") or process.stderr.decode(errors="replace").strip()[-300:]
                 raise MigrationError(f"cannot start a migratable task process: {reason}")
             self._register(name, result["pid"])
@@ -250,7 +250,7 @@ class HelperServer:
     def _release(self, name: str) -> bool:
         complete = self._wait_for_pages(name) and name in self._pids
         self._stop_post_copy(name)
-        shutil.rmtree(self._image_directory(name), ignore_errors=True)
+        remove_tree(self._image_directory(name))
         return complete
 
     def _remove(self, name: str) -> None:
@@ -260,8 +260,8 @@ class HelperServer:
                 if pid := self._pids.get(name):
                     processes.kill_tree(pid)
                     self._pids_changed.wait_for(lambda: name not in self._pids, CLEANUP_TIMEOUT)
-            shutil.rmtree(self._image_directory(name), ignore_errors=True)
-            shutil.rmtree(self._task_directory(name), ignore_errors=True)
+            remove_tree(self._image_directory(name))
+            remove_tree(self._task_directory(name))
 
     # Outgoing tasks
 
@@ -473,7 +473,7 @@ class HelperServer:
 
     def _reset_images(self, name: str) -> None:
         self._authenticated.discard(name)
-        shutil.rmtree(self._image_directory(name), ignore_errors=True)
+        remove_tree(self._image_directory(name))
         self._image_directory(name).mkdir(mode=0o700)
 
     @contextmanager

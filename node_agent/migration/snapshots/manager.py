@@ -38,7 +38,7 @@ from computemesh.node_agent.migration.transfer.protocol import TransferOffer
 from computemesh.node_agent.migration.transfer.stream import RecordStream
 from computemesh.protocol.agent import MigrationStatus, PruneSnapshots, StartMigration, TakeSnapshot
 from computemesh.protocol.channel import Channel, ChannelError, PipeTransport
-from computemesh.sandbox.scratch import directory_size
+from computemesh.utils.directories import measure_size
 from computemesh.utils.errors import log_and_suppress
 
 logger = logging.getLogger(__name__)
@@ -162,7 +162,7 @@ class SnapshotManager:
         """Return the bytes available for new snapshots. Blocks."""
         self._root.mkdir(mode=0o700, parents=True, exist_ok=True)
         free = shutil.disk_usage(self._root).free * MAX_FREE_DISK_FRACTION
-        remaining_quota = config.get_bytes("checkpoints.snapshot-quota") - directory_size(str(self._root))
+        remaining_quota = config.get_bytes("checkpoints.snapshot-quota") - measure_size(self._root)
         return max(0, min(remaining_quota, int(free)))
 
     def _report(self, transfer_id: str, phase: str, text: str = "", /, **data: object) -> None:

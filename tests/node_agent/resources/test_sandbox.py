@@ -26,6 +26,7 @@ from computemesh.sandbox import landlock, scratch
 from computemesh.sandbox.layers import Layer, Sandbox, SandboxLimits, python_directories, work_directory
 from computemesh.sandbox.selection import SandboxSupport, candidates
 from computemesh.testing import async_wait_for
+from computemesh.utils.directories import measure_size
 from tests.node_agent import hostile
 from tests.node_agent.hostile import DENIED
 from tests.node_agent.real_agent import REPOSITORY, AgentProcess, Mesh, running_mesh
@@ -233,9 +234,7 @@ async def test_disk_limit_kills_largest_task(mesh: Mesh) -> None:
     )
     assert "Killed the largest task" in events[0].text
     assert worker.is_running()
-    await async_wait_for(
-        lambda: scratch.directory_size(str(agent.home / "work")) < 50_000_000, "the files to be deleted"
-    )
+    await async_wait_for(lambda: measure_size(agent.home / "work") < 50_000_000, "the files to be deleted")
 
 
 @pytest.mark.parametrize("confined", LAYERS, indirect=True)
