@@ -127,7 +127,8 @@ properties:
             exclusiveMinimum: 0
           scheduler-memory:
             description: >-
-              Memory limit of each scheduler. A scheduler that exceeds it is restarted.
+              Memory limit of each scheduler. A scheduler that exceeds it is restarted. It also applies to each
+              environment build on the driver.
             type: [string, number]
             format: bytes
             exclusiveMinimum: 0
@@ -415,7 +416,7 @@ properties:
           cache-size:
             description: >-
               Disk space for environments and downloads, read on each node and on the driver. Environments in use are
-              never removed.
+              never removed. A build is cancelled if it alone exceeds both this size and 1 GB.
             type: [string, number]
             format: bytes
             minimum: 0

@@ -40,11 +40,14 @@ from computemesh.environments.library import (
     LibraryStore,
     make_readable,
     parse_library_requirement,
+    read_library,
 )
+from computemesh.environments.limits import DiskLimitedRunner, DiskLimitError
 from computemesh.environments.pytorch import PyTorchBuild, select_build
 from computemesh.environments.venv import get_interpreter
 from computemesh.exceptions import ComputeMeshError
 from computemesh.models.environment import EnvironmentSpec, Package
+from computemesh.utils.directories import measure_size
 from computemesh.utils.formatting import format_count
 
 __all__ = [
@@ -115,7 +118,7 @@ class EnvironmentBuilder:
     def __init__(
         self, directory: Path, run: CommandRunner, fetch_wheel: Callable[[str, Package, Path], Awaitable[None]]
     ) -> None:
-        self._cache, self._run, self._fetch_wheel = CacheDirectory(directory), run, fetch_wheel
+        self._cache, self._run, self._fetch_wheel = CacheDirectory(directory), DiskLimitedRunner(run), fetch_wheel
         self.library = LibraryStore(self._cache)
         self._host = HostEnvironment()
         self._clusters: dict[str, ClusterRecord] = {}
@@ -195,7 +198,7 @@ class EnvironmentBuilder:
                 self._cache.discard(site := home / "site")
                 await installer.install_requirements(interpreter, lines, site)
                 await asyncio.to_thread(make_readable, site)
-                library = self.library.publish(requirements, site)
+                library = self.library.publish(await asyncio.to_thread(read_library, requirements, site), site)
                 self._cache.discard(site)  # It remains if an identical set exists.
                 return library
         except OSError as error:
@@ -329,7 +332,7 @@ class EnvironmentBuilder:
                 self._cache.discard(staging)
                 protected = replace(spec, excluded=(*spec.excluded, *installed))
                 await installer.install_additions(interpreter, packages, protected, build, staging)
-                files.merge_directory(staging, directory / "site")
+                await asyncio.to_thread(files.merge_directory, staging, directory / "site")
         record = replace(record, spec=spec, added=(*record.added, *packages))
         write_record(directory, record)  # This fails if the cluster was released in the meantime.
         self._clusters[cluster] = record
@@ -348,6 +351,9 @@ class EnvironmentBuilder:
             try:
                 async with asyncio.timeout(timeout) as deadline:
                     yield Installer(user, home, self._run, lambda package: _locate_wheel(home, package), progress)
+            except DiskLimitError:
+                self._cache.discard(home / "build")
+                raise
             except TimeoutError:
                 if not deadline.expired():
                     raise
@@ -464,12 +470,12 @@ class EnvironmentBuilder:
     async def _measure(self) -> None:
         for directory in list(self._cache.list_directories("environments")):
             if (record := read_record(directory, EnvironmentRecord)) and record.size is None:
-                size = await asyncio.to_thread(files.measure_size, directory / "venv")
+                size = await asyncio.to_thread(measure_size, directory / "venv")
                 _update_record(directory, size=size, compiled=False)
         for home in [marker.parent for marker in self._cache.root.glob("*/last-build")]:
             if home not in self._download_sizes and not self._build_locks[home].locked():
                 self._download_sizes[home] = 0  # A build that ends during the measurement removes this entry.
-                sizes = [await asyncio.to_thread(files.measure_size, home / name) for name in ("build", "wheels")]
+                sizes = [await asyncio.to_thread(measure_size, home / name) for name in ("build", "wheels")]
                 if home in self._download_sizes:
                     self._download_sizes[home] = sum(sizes)
 

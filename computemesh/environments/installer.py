@@ -6,6 +6,7 @@ uv cannot create hard links between two mounts. The result is then moved to a di
 
 from __future__ import annotations
 
+import asyncio
 import os
 import re
 import secrets
@@ -28,6 +29,8 @@ from computemesh.exceptions import ComputeMeshError
 from computemesh.models.environment import EnvironmentSpec, Package
 
 MAX_REASON_LENGTH = 600
+MAX_HEADER_SIZE = 2**18
+"""Characters to read from the metadata files of which only the first fields are needed."""
 INHERITED_VARIABLES = re.compile(
     r"SSL_CERT_DIR|UV_(CONCURRENT_\w+|HTTP_\w+|INSECURE_HOST|NATIVE_TLS|SYSTEM_CERTS|OFFLINE|PYTHON_INSTALL_MIRROR"
     r"|INDEX_STRATEGY)"
@@ -92,11 +95,15 @@ def get_site_packages(environment: Path, python: str) -> Path | None:
 
 
 def verify_packages(site: Path, packages: Iterable[Package]) -> None:
-    """Raise `EnvironmentBuildError` if the index has provided another package than the client's."""
+    """Raise `EnvironmentBuildError` if the index has provided another package than the client's.
+
+    A build script can add any number of metadata directories, so only one is read for each package.
+    """
     checksums = {package.name: package for package in packages if package.checksum}
     for entry in site.iterdir():
-        package = checksums.get(normalize_name(entry.name.partition("-")[0]))
-        if package and entry.suffix == ".dist-info" and files.is_directory(entry):
+        name = normalize_name(entry.name.partition("-")[0])
+        if name in checksums and entry.suffix == ".dist-info" and files.is_directory(entry):
+            package = checksums.pop(name)
             checksum = compute_checksum(partial(_read_metadata, entry))
             if not checksums_match(checksum, package.checksum):
                 raise EnvironmentBuildError(
@@ -106,7 +113,7 @@ def verify_packages(site: Path, packages: Iterable[Package]) -> None:
 
 
 def _read_metadata(directory: Path, name: str) -> str:
-    return files.read_text(directory / name)
+    return files.read_text(directory / name, files.MAX_METADATA_SIZE if name == "RECORD" else MAX_HEADER_SIZE)
 
 
 class Installer:
@@ -159,7 +166,7 @@ class Installer:
         _publish(staging, destination)
         if (site := get_site_packages(destination, spec.python)) is None:
             raise EnvironmentBuildError("A build script has removed the environment. Check the source packages.")
-        verify_packages(site, spec.packages)
+        await asyncio.to_thread(verify_packages, site, spec.packages)
 
     async def install_additions(
         self,
@@ -175,7 +182,7 @@ class Installer:
         target = ["--python", interpreter.executable, "--target", str(staging), "--compile-bytecode"]
         await self._install(packages, spec, build, target)
         _publish(staging, destination)
-        verify_packages(destination, packages)
+        await asyncio.to_thread(verify_packages, destination, packages)
 
     async def install_requirements(
         self, interpreter: Interpreter, requirements: Sequence[str], destination: Path
@@ -316,7 +323,7 @@ def _publish(staging: Path, destination: Path) -> None:
     except FileNotFoundError:
         files.create_directory(destination)  # No package was installed.
     if not files.is_directory(destination):
-        files.remove(destination)
+        destination.unlink()
         raise EnvironmentBuildError("A build script has replaced the environment. Check the source packages.")
 
 

@@ -24,6 +24,7 @@ from computemesh.environments.compatibility import normalize_name
 from computemesh.environments.distributions import get_python_version, hash_values
 from computemesh.exceptions import ConfigurationError
 from computemesh.models.libraries import InstalledPackage
+from computemesh.utils.directories import HAS_DESCRIPTORS, walk
 
 LIBRARY_USER = "@libraries"
 """The owner of the sandbox in which the library is built. No user can have this name."""
@@ -97,9 +98,8 @@ class LibraryStore:
                 return library
         return LibrarySet()
 
-    def publish(self, requirements: tuple[str, ...], site: Path) -> LibrarySet:
+    def publish(self, library: LibrarySet, site: Path) -> LibrarySet:
         """Make the directory `site`, which no build can write any longer, the current set."""
-        library = LibrarySet(requirements, tuple(_read_packages(site)), get_python_version())
         if not (destination := self.directory / library.name).exists():
             site.rename(destination)
         files.write_file(self._cache.root / "library.json", msgspec.json.encode(library), 0o600)
@@ -122,11 +122,15 @@ class LibraryStore:
 def make_readable(site: Path) -> None:
     """Let the user IDs of all sandboxes read the files, and none of them write."""
     owner = site.lstat().st_uid
-    for parent, _, names in os.walk(site):
-        for path in (Path(parent), *(Path(parent, name) for name in names)):
-            status = path.lstat()
-            if not stat.S_ISLNK(status.st_mode) and status.st_uid == owner:
-                path.chmod(0o755 if status.st_mode & stat.S_IXUSR else 0o644)
+    for parent, name, status in walk(site) if HAS_DESCRIPTORS else ():
+        if not stat.S_ISLNK(status.st_mode) and status.st_uid == owner:
+            executable = stat.S_ISDIR(status.st_mode) or status.st_mode & stat.S_IXUSR
+            os.chmod(name, 0o755 if executable else 0o644, dir_fd=parent)
+
+
+def read_library(requirements: tuple[str, ...], site: Path) -> LibrarySet:
+    """Describe the directory `site`, into which `requirements` were installed. This can take seconds."""
+    return LibrarySet(requirements, tuple(_read_packages(site)), get_python_version())
 
 
 def _read_packages(site: Path) -> Iterator[InstalledPackage]:

@@ -11,11 +11,16 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from computemesh import config
+from computemesh.driver.clusters.limits import find_violations
 from computemesh.driver.clusters.process import create_work_directory, read_lines, remove_work_directory
+from computemesh.environments.builder import EnvironmentBuildError
 from computemesh.sandbox.scheduler import ISOLATING_LAYERS, SchedulerSandbox
 from computemesh.sandbox.users import SandboxUsers, change_owner
 
 PROXY_VARIABLES = ("HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY", "NO_PROXY")
+CHECK_INTERVAL = 0.5
+"""Seconds between checks of a build's resource usage."""
 
 
 class SchedulerSandboxes:
@@ -45,7 +50,13 @@ class SchedulerSandboxes:
         variables: Mapping[str, str],
         on_output: Callable[[str], None],
     ) -> int:
-        """Run a command of an environment build, and return its exit status. Implements `CommandRunner`."""
+        """Run a command of an environment build, and return its exit status. Implements `CommandRunner`.
+
+        Raises
+        ------
+        EnvironmentBuildError
+            If the command exceeded ``clusters.scheduler-memory``.
+        """
         sandbox = self.get(user, [str(path) for path in readable], [str(path) for path in writable])
         if sandbox.user is not None:
             for directory in writable:
@@ -55,14 +66,36 @@ class SchedulerSandboxes:
         try:
             sandbox = replace(sandbox, installs=True).with_work(work)
             process = sandbox.popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
+            limit = asyncio.create_task(_enforce_limit(process.pid, work))
             try:
                 sandbox.release(process, {**proxies, **variables})
                 async for line in read_lines(process.stdout):
                     on_output(line)
-                return await asyncio.to_thread(process.wait)
+                status = await asyncio.to_thread(process.wait)
+                if limit.done():
+                    raise EnvironmentBuildError(
+                        f"The build was killed on the driver with {limit.result()}. "
+                        "Install the package from a wheel, or ask an administrator to raise the limit."
+                    )
+                return status
             finally:
-                with contextlib.suppress(ProcessLookupError, PermissionError):
-                    os.killpg(process.pid, signal.SIGKILL)
+                limit.cancel()
+                _kill_group(process.pid)
                 await asyncio.to_thread(process.wait)
         finally:
             await asyncio.to_thread(remove_work_directory, work)
+
+
+async def _enforce_limit(group: int, work: Path) -> str:
+    """Kill a build when it exceeds the limit of a scheduler, and return the reason."""
+    limit = config.get_bytes("clusters.scheduler-memory")
+    while True:
+        await asyncio.sleep(CHECK_INTERVAL)
+        if violations := await asyncio.to_thread(find_violations, {group: work}, limit):
+            _kill_group(group)
+            return violations[group]
+
+
+def _kill_group(group: int) -> None:
+    with contextlib.suppress(ProcessLookupError, PermissionError):
+        os.killpg(group, signal.SIGKILL)

@@ -6,21 +6,17 @@ import asyncio
 import builtins
 import contextlib
 import logging
-import os
 import secrets
 import shutil
 import time
-from collections import Counter
-from collections.abc import Collection
 from pathlib import Path
 from typing import Any
-
-import psutil
 
 from computemesh import config
 from computemesh._version import __version__
 from computemesh.driver.allocation.quotas import get_quotas
 from computemesh.driver.clusters.cluster import Cluster, ClusterContext
+from computemesh.driver.clusters.limits import find_violations
 from computemesh.driver.clusters.process import SchedulerProcess
 from computemesh.driver.environments.wheels import WheelStore
 from computemesh.driver.state.model import ClusterRecord
@@ -29,11 +25,10 @@ from computemesh.exceptions import RequestRejectedError
 from computemesh.models.clusters import ClusterOptions, ClusterRequest
 from computemesh.models.environment import EnvironmentSpec
 from computemesh.protocol.codec import to_builtins
-from computemesh.sandbox import scratch
 from computemesh.sandbox.scheduler import SchedulerSandbox
 from computemesh.security.certificates import Peer, Role
 from computemesh.security.credentials import NAME_PATTERN, NAME_RULE
-from computemesh.utils.formatting import format_count, format_size
+from computemesh.utils.formatting import format_count
 from computemesh.versions import within_version_skew
 
 logger = logging.getLogger(__name__)
@@ -201,15 +196,11 @@ class ClusterService:
         processes = {cluster: process for cluster in self.list() if (process := cluster.supervisor.process)}
         if not processes:
             return
-        memory = await asyncio.to_thread(_measure_memory, {process.state.pid for process in processes.values()})
+        sandboxes = {process.state.pid: Path(process.state.work) for process in processes.values()}
+        violations = await asyncio.to_thread(find_violations, sandboxes, limit)
         for cluster, process in processes.items():
-            disk = await asyncio.to_thread(scratch.usage, Path(process.state.work))
-            for resource, used in (("memory", memory[process.state.pid]), ("disk space", sum(disk.values()))):
-                if used > limit and cluster.supervisor.process is process:
-                    cluster.supervisor.kill(
-                        f"{format_size(used)} of {resource} in use, above its limit of {format_size(limit)} "
-                        "(clusters.scheduler-memory),"
-                    )
+            if process.state.pid in violations and cluster.supervisor.process is process:
+                cluster.supervisor.kill(f"{violations[process.state.pid]},")
 
     def _create(self, user: str, request: ClusterRequest) -> Cluster:
         self._check_isolation(user)
@@ -307,13 +298,3 @@ def _check_version(environment: EnvironmentSpec) -> None:
         raise RequestRejectedError(
             f"Your environment has {found}, but the driver has {__version__}. Install the driver's version.", 426
         )
-
-
-def _measure_memory(groups: Collection[int]) -> Counter[int]:
-    """Return the resident memory of each process group in bytes. The sandbox keeps processes in their group."""
-    memory = Counter[int]()
-    for pid in psutil.pids():
-        with contextlib.suppress(OSError, psutil.Error):
-            if (group := os.getpgid(pid)) in groups:
-                memory[group] += psutil.Process(pid).memory_info().rss
-    return memory

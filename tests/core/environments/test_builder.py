@@ -11,6 +11,7 @@ from pathlib import Path
 import dask
 import pytest
 
+from computemesh.environments import installer, limits
 from computemesh.environments.builder import EnvironmentBuilder, EnvironmentBuildError, default_directory
 from computemesh.environments.cache import CacheEntry, select_evictions
 from computemesh.environments.capture import capture_environment
@@ -129,6 +130,40 @@ async def test_failed_build_is_not_cached(node):
     assert not list(node.directory.glob("cache/*/*/environments/*")) + list(node.directory.rglob("staging-*"))
     node.publish("alpha")
     assert evaluate(await node.prepare(pins("alpha")), "alpha") == "1.0"
+
+
+@pytest.mark.parametrize(
+    ("constant", "value", "exits", "message"),
+    [
+        ("MIN_BUILD_SIZE", 0, False, "cache-size"),
+        ("MIN_BUILD_SIZE", 0, True, "cache-size"),
+        ("MIN_FREE_DISK", 2**62, False, "disk space is left"),
+    ],
+)
+async def test_build_disk_limit(node, monkeypatch, constant, value, exits, message):
+    async def fill(user, command, writable, **options):
+        (writable[0] / "large").write_bytes(os.urandom(200_000))
+        return 0 if exits else await asyncio.Event().wait()
+
+    monkeypatch.setattr(limits, constant, value)
+    monkeypatch.setattr(limits, "CHECK_INTERVAL", 0.01)
+    node.runner = fill
+    await node.restart()
+    with dask.config.set({"computemesh.environments.cache-size": "100 kB"}):  # noqa: SIM117
+        with pytest.raises(EnvironmentBuildError, match=message):
+            await node.prepare(pins("alpha"))
+    await node.builder.wait_for_maintenance()
+    assert not list(node.directory.rglob("large"))
+
+
+def test_verification_reads_each_package_once(tmp_path, monkeypatch):
+    for number in range(3):
+        (tmp_path / f"alpha-{number}.dist-info").mkdir()
+        (tmp_path / f"alpha-{number}.dist-info" / "WHEEL").write_text("x" * 2 * installer.MAX_HEADER_SIZE)
+    sizes = []
+    monkeypatch.setattr(installer, "compute_checksum", lambda read: sizes.append(len(read("WHEEL"))) or "same")
+    installer.verify_packages(tmp_path, [Package("alpha", "1.0", checksum="same")])
+    assert sizes == [installer.MAX_HEADER_SIZE]
 
 
 async def test_build_timeout(node):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import tempfile
 from pathlib import Path
 
@@ -60,3 +61,14 @@ async def test_build_is_confined(tmp_path, index, layer):
         on_output=lines.append,
     )
     assert [line.strip() for line in lines] == ["True", "read-only"]
+
+
+@pytest.mark.sandbox
+async def test_build_memory_limit(tmp_path):
+    sandboxes = SchedulerSandboxes(choose_sandbox("auto", tmp_path), SandboxUsers(tmp_path / "users.json"))
+    command = [sys.executable, "-c", "import time; data = b'x' * 80_000_000; time.sleep(600)"]
+    with (
+        dask.config.set({"computemesh.clusters.scheduler-memory": "60 MB"}),
+        pytest.raises(EnvironmentBuildError, match="of memory in use.*scheduler-memory"),
+    ):
+        await sandboxes.run_build("ada", command, writable=[], readable=[], variables={}, on_output=print)
