@@ -36,7 +36,7 @@ SAVINGS_TIMEOUT = 0.3
 NODE_TOPIC_PREFIX = "node:"
 HIDDEN_EVENT_KINDS = frozenset({"worker-joined", "worker-left", "node-enrolled", "certificate-issued"})
 """Events that contain network addresses, which the dashboard must not reveal."""
-PRIVATE_EVENT_KINDS = SCHEDULER_EVENTS | {"worker-died", "memory-exceeded", "disk-exceeded"}
+PRIVATE_EVENT_KINDS = SCHEDULER_EVENTS | {"worker-died", "cpu-exceeded", "memory-exceeded", "disk-exceeded"}
 """Events whose text can contain task keys or error messages."""
 
 

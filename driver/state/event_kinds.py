@@ -36,7 +36,7 @@ SCHEDULER_EVENTS = SECURITY_EVENTS | {
 }
 NODE_EVENTS = SECURITY_EVENTS | {
     "node-paused", "node-resumed", "policy-changed", "policy-rejected",
-    "worker-died", "memory-exceeded", "disk-exceeded",
+    "worker-died", "cpu-exceeded", "memory-exceeded", "disk-exceeded",
     "upgrade-ready", "upgrade-applied", "upgrade-declined", "upgrade-failed",
 }
 # fmt: on

@@ -182,7 +182,7 @@ class MigratableProcesses(ExternalProcesses):
             send_to_worker=supervisor.send,
             track=self._track,
             untrack=self._untrack,
-            apply_limits=lambda pid: tree.resources.adopt(pid, join_cgroup=registry.privileged),
+            apply_limits=lambda pid: tree.resources.adopt(tree, pid, join_cgroup=registry.privileged),
             get_free_memory=tree.resources.get_free_memory,
             # The running worker can import the packages that are added later.
             list_packages=lambda: list_packages(supervisor.environment or environment, supervisor.libraries),

@@ -24,6 +24,8 @@ PERIOD = 0.1
 """Seconds per duty cycle."""
 RESCAN_CYCLES = 5
 """Number of cycles between scans for new processes."""
+RESCAN_FRACTION = 0.05
+"""Below this duty cycle, new processes would use most of the time, so every cycle scans for them."""
 BANDWIDTH_POLL_INTERVAL = 0.05
 
 
@@ -50,6 +52,8 @@ async def duty_cycle(
             await asyncio.sleep(PERIOD * fraction)
             if fraction == 1 and not bandwidth_exceeded():
                 continue
+            if fraction < RESCAN_FRACTION:
+                pids = list(tree(root))
             _signal(pids, signal.SIGSTOP, send)
             await asyncio.sleep(PERIOD * (1 - fraction))
             while bandwidth_exceeded():

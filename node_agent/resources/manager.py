@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import logging
 import os
 import shutil
@@ -16,7 +17,16 @@ from computemesh.node_agent.platforms import processes
 from computemesh.node_agent.platforms.linux.cgroups import Cgroup, CgroupLimits, create_cgroup, lowers_priority
 from computemesh.node_agent.resources.bandwidth import BandwidthLimiter
 from computemesh.node_agent.resources.capacity import Capacity
-from computemesh.node_agent.resources.shares import Consumer, CpuBudget, select_victim, update_budget
+from computemesh.node_agent.resources.shares import (
+    MAX_SUSPENDED_CORES,
+    MAX_VIOLATIONS,
+    MIN_DUTY_CYCLE,
+    Consumer,
+    CpuBudget,
+    evades_throttle,
+    select_victim,
+    update_budget,
+)
 from computemesh.node_agent.resources.tree import ProcessTree
 from computemesh.protocol.base import NodeEvent
 from computemesh.sandbox import scratch
@@ -83,6 +93,9 @@ class ResourceManager:
         """Set while commands may start. A command that starts at another time is suspended at once."""
         self._trees: list[ProcessTree] = []
         self._cgroup: Cgroup | None = None
+        self._tree_cgroups: dict[ProcessTree, Cgroup] = {}
+        self._cgroup_numbers = itertools.count(1)
+        self._cgroup_times: dict[Cgroup, float] = {}
         self._prepared = self._has_quota = False
         self._cores = frozenset(os.sched_getaffinity(0)) if processes.LINUX else frozenset()
         self._owner_present = False
@@ -112,6 +125,7 @@ class ResourceManager:
     def remove_tree(self, tree: ProcessTree) -> None:
         """Forget a tree whose last command has exited."""
         self._trees.remove(tree)
+        self.remove_cgroup(tree)
         self._remove_unused_cgroup()
 
     def get_free_memory(self) -> int:
@@ -135,11 +149,14 @@ class ResourceManager:
             method = "duty cycling" if self.cpu_duty_cycling else "a cgroup quota"
             logger.info("Limiting CPU to %.2f cores with %s", cpu.quota, method)
 
-    def adopt(self, pid: int, join_cgroup: bool) -> None:
-        """Apply the CPU affinity, and optionally the cgroup, to a new process and its descendants."""
+    def adopt(self, tree: ProcessTree, pid: int, join_cgroup: bool) -> None:
+        """Apply the CPU affinity, and optionally the cgroup of `tree`, to a new process and its descendants."""
         self.prepare()
         if self._cgroup is not None and join_cgroup:
-            self._cgroup.add(pid)
+            if tree not in self._tree_cgroups:
+                with log_and_suppress(OSError):
+                    self._tree_cgroups[tree] = self._cgroup.create_child(f"tree-{next(self._cgroup_numbers)}")
+            self._tree_cgroups.get(tree, self._cgroup).add(pid)
         self._set_affinity(pid)
         self._affinity_passes = AFFINITY_PASSES
 
@@ -148,11 +165,16 @@ class ResourceManager:
         self.accounting.untrack(pid)
         self._remove_unused_cgroup()
 
+    def remove_cgroup(self, tree: ProcessTree) -> None:
+        """Remove the cgroup of a tree whose command has exited, and kill its remaining processes."""
+        if (cgroup := self._tree_cgroups.pop(tree, None)) is not None:
+            cgroup.kill()
+
     def _remove_unused_cgroup(self) -> None:
         if not any(tree.running for tree in self._trees):
             if self._cgroup is not None:
                 self._cgroup.kill()
-            self._cgroup, self._prepared = None, False
+            self._cgroup, self._prepared, self._tree_cgroups = None, False, {}
 
     def suspend(self) -> None:
         """Suspend the trees that are not suspended yet, and let no command start."""
@@ -183,32 +205,60 @@ class ResourceManager:
                 tree.restart_throttle()
 
     def share_cpu(self, seconds: float) -> dict[str, float]:
-        """Throttle the trees that exceeded their slots in the last `seconds`. Return the cores that each user used."""
+        """Throttle the trees that exceeded their slots in the last `seconds`. Return the cores that each user used.
+
+        A tree that keeps running while it is throttled or suspended is killed.
+        """
         previous, self._cpu_times = self._cpu_times, {}
-        cpu = self.capacity.cpu
+        previous_cgroups = self._cgroup_times
+        self._cgroup_times = {cgroup: cgroup.read_cpu_time() for cgroup in self._tree_cgroups.values()}
         cores_by_user: dict[str, float] = {}
         for tree in self._trees:
             times = {root: self.accounting.get_cpu_time(root) for root in tree.get_roots()}
             self._cpu_times |= times
             if not times or seconds <= 0:
                 continue
-            used = sum(max(0.0, total - previous.get(root, 0.0)) for root, total in times.items()) / seconds
+            cores = [max(0.0, total - previous.get(root, 0.0)) / seconds for root, total in times.items()]
+            used = sum(cores)
+            # Only a cgroup counts children that nobody waits for. Only /proc counts processes outside the cgroup.
+            if (cgroup := self._tree_cgroups.get(tree)) is not None:
+                used = max(used, (self._cgroup_times[cgroup] - previous_cgroups.get(cgroup, 0.0)) / seconds)
             cores_by_user[tree.user] = cores_by_user.get(tree.user, 0.0) + used
-            if tree.slots >= cpu.threads:
-                tree.set_budget(CpuBudget())
-            elif not tree.suspended:
-                # A task may always use one core, even if the owner has configured more threads than cores.
-                allowed = tree.slots * max(1.0, cpu.quota / cpu.threads)
-                tree.set_budget(update_budget(tree.budget, used, allowed, seconds))
+            # External processes may run during a suspension, to migrate.
+            self._limit_cpu(tree, cores[0] if tree.suspended and len(cores) > 1 else used, seconds)
         return cores_by_user
+
+    def _limit_cpu(self, tree: ProcessTree, used: float, seconds: float) -> None:
+        cpu = self.capacity.cpu
+        if tree.suspended:
+            tree.violations += not tree.has_exempt_processes and used > MAX_SUSPENDED_CORES
+        elif tree.slots >= cpu.threads:
+            tree.set_budget(CpuBudget())
+        else:
+            # A task may always use one core, even if the owner has configured more threads than cores.
+            allowed = tree.slots * max(1.0, cpu.quota / cpu.threads)
+            tree.violations += evades_throttle(tree.budget, used, allowed, os.cpu_count() or 1)
+            tree.set_budget(update_budget(tree.budget, used, allowed, seconds))
+        if not tree.suspended and tree.budget.duty_cycle > MIN_DUTY_CYCLE:
+            tree.violations = 0
+        # Windows cannot throttle, and only Linux isolates users.
+        if tree.violations >= MAX_VIOLATIONS and tree.pid is not None and processes.LINUX:
+            state = "suspended" if tree.suspended else "throttled"
+            text = f"Tasks kept running while they were {state} ({used:.2f} cores). Killed all tasks of {tree.user}."
+            logger.warning("%s", text)
+            self._report(NodeEvent(kind="cpu-exceeded", text=text, data={"cores": used, "user": tree.user}))
+            tree.violations = 0
+            tree.external.kill(tree.pid)
 
     def enforce(self, members: list[TrackedProcess], owner_present: bool) -> None:
         """Enforce the memory limit on the processes `members`, and keep one core free while the owner is present."""
         for tree in self._trees:
             tree.suspend_remaining()
+        charged = {tree: cgroup.read_memory() for tree, cgroup in self._tree_cgroups.items()}
         # RSS is already known and is an upper bound of PSS.
-        if sum(member.usage.memory for member in members) > self.capacity.memory:
-            self._enforce_memory_limit(members)
+        rss = self._sum_by_tree(members, {member.pid: member.usage.memory for member in members})
+        if (rss | Counter(charged)).total() > self.capacity.memory:
+            self._enforce_memory_limit(members, Counter(charged))
         if owner_present != self._owner_present:
             self._owner_present, self._affinity_passes = owner_present, AFFINITY_PASSES
         if self._affinity_passes:
@@ -217,17 +267,28 @@ class ResourceManager:
                 for pid in tree.get_roots():
                     self._set_affinity(pid)
 
-    def _enforce_memory_limit(self, members: list[TrackedProcess]) -> None:
+    def _sum_by_tree(self, members: list[TrackedProcess], sizes: dict[int, int]) -> Counter[ProcessTree]:
         trees = {root: tree for tree in self._trees for root in tree.get_roots()}
-        members = [member for member in members if member.root in trees]
-        sizes = {member.pid: read_pss(member.pid) or member.usage.memory for member in members}
-        used: Counter[ProcessTree] = Counter()
+        total: Counter[ProcessTree] = Counter()
         for member in members:
-            used[trees[member.root]] += sizes[member.pid]
-        if (tree := self._select_victim(used, self.capacity.memory)) is not None:
-            largest = max((member for member in members if trees[member.root] is tree), key=lambda m: sizes[m.pid])
+            if member.root in trees:
+                total[trees[member.root]] += sizes[member.pid]
+        return total
+
+    def _enforce_memory_limit(self, members: list[TrackedProcess], charged: Counter[ProcessTree]) -> None:
+        """Compare the larger of each tree's PSS and its cgroup's memory, which includes unmapped shared memory."""
+        sizes = {member.pid: read_pss(member.pid) or member.usage.memory for member in members}
+        mapped = self._sum_by_tree(members, sizes)
+        used = mapped | charged
+        if (tree := self._select_victim(used, self.capacity.memory)) is None:
+            return
+        roots, task = tree.get_roots(), None
+        largest = max((member for member in members if member.root in roots), key=lambda m: sizes[m.pid], default=None)
+        # Unmapped memory cannot be attributed to a task.
+        if largest is not None and sizes[largest.pid] >= used[tree] - mapped[tree]:
             is_task = largest.pid == largest.usage.group and largest.pid != tree.pid  # a task leads a process group
-            self._kill_consumer("memory", used.total(), self.capacity.memory, tree, largest.pid if is_task else None)
+            task = largest.pid if is_task else None
+        self._kill_consumer("memory", used.total(), self.capacity.memory, tree, task)
 
     def _select_victim(self, used: Counter[ProcessTree], limit: int) -> ProcessTree | None:
         consumers = [Consumer(size, tree.slots, tree.idle) for tree, size in used.items()]

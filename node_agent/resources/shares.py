@@ -14,6 +14,10 @@ REPAYMENT_TIME = 5.0
 MIN_CORES = 0.25
 """The allowance of a worker without slots, which still serves its results."""
 MIN_DUTY_CYCLE = 0.02
+MAX_SUSPENDED_CORES = 0.05
+"""A suspended tree that uses more has resumed itself, for example with a timer that sends SIGCONT."""
+MAX_VIOLATIONS = 5
+"""A tree is killed after it has run in this many samples although it was stopped. Exiting also takes CPU time."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,6 +47,20 @@ def update_budget(budget: CpuBudget, used: float, allowed: float, seconds: float
     # A tree in debt gets no more time, or it could alternate between idling and using the whole machine.
     ceiling = 1.0 if credit >= 0 else budget.duty_cycle
     return CpuBudget(credit, min(ceiling, max(MIN_DUTY_CYCLE, duty_cycle)))
+
+
+def evades_throttle(budget: CpuBudget, used: float, allowed: float, cores: int) -> bool:
+    """Return whether a tree with `allowed` cores has `used` far more than its duty cycle permits on `cores` cores.
+
+    Examples
+    --------
+    >>> evades_throttle(CpuBudget(-9.0, MIN_DUTY_CYCLE), used=4.0, allowed=1.0, cores=8)
+    True
+    >>> evades_throttle(CpuBudget(-9.0, MIN_DUTY_CYCLE), used=4.0, allowed=1.0, cores=128)
+    False
+    """
+    possible = max(max(allowed, MIN_CORES) * CPU_TOLERANCE, 5 * MIN_DUTY_CYCLE * cores)  # Signals can be late.
+    return budget.duty_cycle <= MIN_DUTY_CYCLE and used > possible
 
 
 @dataclass(frozen=True, slots=True)

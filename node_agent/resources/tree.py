@@ -94,6 +94,8 @@ class ProcessTree:
         self.reclaimed = False
         """Whether the last command was killed while idle, to free memory or disk space."""
         self.budget = CpuBudget()
+        self.violations = 0
+        """The number of recent samples in which the tree ran although it was stopped."""
         self.suspended = False
         self.starting = False
         """Whether a child process may exist that `pid` does not report yet."""
@@ -161,7 +163,7 @@ class ProcessTree:
         communication = None
         try:
             # The launcher waits for its configuration, so no process can start outside the cgroup.
-            resources.adopt(process.pid, join_cgroup=True)
+            resources.adopt(self, process.pid, join_cgroup=True)
             self.restart_throttle()
             confinement = None if self.sandbox.layer is Layer.OFF else self.sandbox.confinement
             parent_pid = 1 if bubblewrap else os.getpid()  # bubblewrap's init process is PID 1 in the sandbox
@@ -181,6 +183,7 @@ class ProcessTree:
                 await process.wait()
             resources.handle_exit(process.pid)
             await self.external.kill_all()
+            resources.remove_cgroup(self)
             self.sandbox.clean_up()
             if communication is not None:
                 await asyncio.wait([communication], timeout=OUTPUT_TIMEOUT)
@@ -189,7 +192,7 @@ class ProcessTree:
         return 128 - code if bubblewrap and code > 128 else code  # bubblewrap reports signal N as 128 + N
 
     async def _spawn(self, command: Sequence[str]) -> Process:
-        self.starting, self.reclaimed = True, False
+        self.starting, self.reclaimed, self.violations = True, False, 0
         try:
             self._process = await asyncio.create_subprocess_exec(
                 *self.sandbox.command([sys.executable, "-m", launcher.__name__, *command]),
@@ -255,7 +258,7 @@ class ProcessTree:
 
     def resume(self) -> None:
         """Resume all processes."""
-        self.suspended = False
+        self.suspended, self.violations = False, 0
         if self.pid is not None:
             processes.resume_tree(self.pid)
             self.external.resume()

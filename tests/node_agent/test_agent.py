@@ -274,7 +274,7 @@ def _cpu_quota(agent: int, worker: int) -> float:
         group = parent.directory / cgroup_name(agent)
         files = [group / name for name in ("cpu.max", "cpu.cfs_quota_us", "cpu.cfs_period_us")]
         if values := " ".join(file.read_text() for file in files if file.exists()).split():
-            assert str(worker) in (group / "cgroup.procs").read_text().split()
+            assert any(str(worker) in file.read_text().split() for file in group.glob("*/cgroup.procs"))
             return int(values[0]) / int(values[1])
     pytest.fail("the agent has no cgroup with a CPU quota")
 

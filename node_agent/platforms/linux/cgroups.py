@@ -25,8 +25,8 @@ QUOTA_PERIOD_US = 50_000
 MIN_QUOTA_US = 1000  # the kernel rejects less
 DEDICATED_WEIGHT = 50
 """Weight on dedicated nodes (no interactive owner), relative to the default of 100. Other nodes use the minimum."""
-CONTROLLERS = ("cpu", "memory", "io", "pids")
-"""Only ``cpu`` is required."""
+CONTROLLERS = ("cpu", "cpuacct", "memory", "io", "pids")
+"""Only ``cpu`` is required. ``cpuacct`` exists only in v1."""
 REMOVE_TIMEOUT = 2.0
 """Seconds to wait for killed processes to leave a cgroup."""
 
@@ -90,6 +90,44 @@ class Cgroup:
                     with contextlib.suppress(ProcessLookupError, FileNotFoundError):
                         (directory / "cgroup.procs").write_text(str(pid), "ascii")
 
+    def create_child(self, name: str) -> Cgroup:
+        """Create a cgroup that shares this one's limits and has its own accounting. Raise `OSError` on failure.
+
+        In v2, this cgroup can then no longer contain processes itself.
+        """
+        child = Cgroup(tuple(directory / name for directory in self.directories), self.has_quota)
+        try:
+            for directory in child.directories:
+                directory.mkdir(exist_ok=True)
+        except OSError:
+            child.remove()
+            raise
+        for directory in self.directories:
+            if (directory / "cgroup.subtree_control").exists():
+                with contextlib.suppress(OSError):  # the memory controller is optional
+                    _write(directory, "cgroup.subtree_control", "+memory")
+        return child
+
+    def read_cpu_time(self) -> float:
+        """Return the CPU seconds of all current and former members, or 0 if they are not counted."""
+        for directory in self.directories:
+            with contextlib.suppress(OSError):
+                return int((directory / "cpuacct.usage").read_text("ascii")) / 1e9
+        return self._read_counters("cpu.stat").get("usage_usec", 0) / 1e6
+
+    def read_memory(self) -> int:
+        """Return the bytes of anonymous and shared memory, mapped or not, or 0 if they are not counted."""
+        counters = self._read_counters("memory.stat")
+        return counters.get("anon", counters.get("rss", 0)) + counters.get("shmem", 0)  # v1 calls it rss
+
+    def _read_counters(self, file: str) -> dict[str, int]:
+        counters: dict[str, int] = {}
+        for directory in self.directories:
+            with contextlib.suppress(OSError, ValueError):
+                lines = (directory / file).read_text("ascii").splitlines()
+                counters |= {name: int(value) for name, value in map(str.split, lines)}
+        return counters
+
     def boost(self) -> None:
         """Turn off idle priority until `unboost`, so that the processes get CPU time on a busy machine."""
         with log_and_suppress(OSError):
@@ -106,8 +144,10 @@ class Cgroup:
                 _write(self._boosted.pop(), "cpu.idle", "1")
 
     def kill(self) -> None:
-        """Kill all processes in the cgroup and remove it."""
+        """Kill all processes in the cgroup and its children, and remove them."""
         for directory in self.directories:
+            with contextlib.suppress(OSError):
+                Cgroup(tuple(filter(Path.is_dir, directory.iterdir())), False).kill()
             with contextlib.suppress(OSError):
                 for pid in (directory / "cgroup.procs").read_text("ascii").split():
                     with log_and_suppress(OSError), contextlib.suppress(ProcessLookupError):

@@ -221,3 +221,13 @@ def test_v1_io_weight_is_below_default(tmp_path: Path) -> None:
     weight.write_text("100")
     create_cgroup("computemesh-1", DEDICATED, tmp_path, proc_file)
     assert weight.read_text() == "50"
+
+
+def test_v2_child_accounting(tmp_path: Path) -> None:
+    (tmp_path / "cgroup.subtree_control").touch()
+    child = Cgroup((tmp_path,), has_quota=False).create_child("tree-1")
+    assert (tmp_path / "cgroup.subtree_control").read_text() == "+memory"
+    assert (child.read_cpu_time(), child.read_memory()) == (0, 0)
+    (tmp_path / "tree-1" / "cpu.stat").write_text("usage_usec 2500000\nuser_usec 1\n")
+    (tmp_path / "tree-1" / "memory.stat").write_text("anon 100\nfile 5020\nshmem 20\n")
+    assert (child.read_cpu_time(), child.read_memory()) == (2.5, 120)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import shlex
 import signal
 import sys
 from asyncio.subprocess import Process
@@ -17,9 +18,11 @@ import psutil
 import pytest
 
 from computemesh.node_agent.monitor.accounting import ProcessAccounting, sample_tree
+from computemesh.node_agent.platforms import processes
 from computemesh.node_agent.resources.capacity import Capacity, CpuShare
 from computemesh.node_agent.resources.manager import ResourceManager
 from computemesh.node_agent.resources.sandbox import select_sandbox
+from computemesh.node_agent.resources.shares import MAX_VIOLATIONS
 from computemesh.node_agent.resources.tree import ProcessTree
 from computemesh.protocol.base import NodeEvent
 from computemesh.sandbox.layers import Layer
@@ -133,3 +136,76 @@ async def test_disk_limit(tree: ProcessTree, events: list[NodeEvent]) -> None:
         assert await run == -signal.SIGKILL
         limit.cancel()
     assert events[0].kind == "disk-exceeded"
+
+
+def python(code: str) -> str:
+    return f"exec {sys.executable} -uSc {shlex.quote(f'import ctypes, os, resource, signal, time{os.linesep}{code}')}"
+
+
+def require_counter(tree: ProcessTree, *files: str) -> None:
+    cgroup = tree.resources._cgroup
+    if cgroup is None or not any((path / file).exists() for path in cgroup.directories for file in files):
+        pytest.skip("this user has no cgroup with this counter")
+
+
+async def test_unmapped_memory_counts(tree: ProcessTree, events: list[NodeEvent]) -> None:
+    code = "for _ in range(160): os.write(os.memfd_create('x'), bytes(2**19))\nprint('ready'); time.sleep(600)"
+    async with shell(tree, python(code)) as (run, lines):
+        assert lines == ["ready"]
+        require_counter(tree, "memory.stat")
+        directories = tree.resources._cgroup.directories
+        tree.resources.capacity = replace(tree.resources.capacity, memory=64 << 20)
+        tree.resources.enforce(sample_tree(tree.pid), owner_present=False)
+        assert [event.kind for event in events] == ["memory-exceeded"]
+        assert await run == -signal.SIGKILL
+    assert not any(directory.exists() for directory in directories)
+
+
+async def test_cpu_of_ignored_children_counts(tree: ProcessTree) -> None:
+    code = """
+signal.signal(signal.SIGCHLD, signal.SIG_IGN)
+print('ready'); input(); input()
+if not os.fork():
+    while time.process_time() < 0.2: pass
+    os._exit(0)
+try: os.wait()
+except ChildProcessError: print('done'); time.sleep(600)
+"""
+    async with shell(tree, python(code)) as (_, lines):
+        require_counter(tree, "cpuacct.usage", "cgroup.controllers")
+        tree.resources.accounting.sample()
+        tree.resources.share_cpu(1.0)
+        tree._process.stdin.write(b"start\n")
+        await async_wait_for(lambda: "done" in lines)
+        tree.resources.accounting.sample()
+        assert tree.resources.share_cpu(1.0)["ada"] >= 0.19
+
+
+@pytest.mark.parametrize("resumes", [True, False])
+async def test_running_while_suspended(tree: ProcessTree, events: list[NodeEvent], resumes: bool) -> None:
+    async with shell(tree, "echo ready; while :; do :; done") as (run, _):
+        resources, accounting, root = tree.resources, tree.resources.accounting, tree.pid
+        resources.suspend()
+        if resumes:
+            processes.resume_tree(root)  # A timer that sends SIGCONT has the same effect.
+        else:
+            await async_wait_for(lambda: all(map(processes.is_stopped, processes.walk_tree(root))))
+        for _ in range(MAX_VIOLATIONS):
+            target = accounting.get_cpu_time(root) + 0.02 * resumes
+            await async_wait_for(lambda target=target: accounting.sample() and accounting.get_cpu_time(root) >= target)
+            resources.share_cpu(0.02)
+        assert [event.kind for event in events] == ["cpu-exceeded"] * resumes
+        assert not resumes or await run == -signal.SIGKILL
+
+
+async def test_limits_of_other_processes_are_protected(tree: ProcessTree) -> None:
+    code = """
+resource.prlimit(0, resource.RLIMIT_NOFILE, (99, 99))
+if not (child := os.fork()): time.sleep(600)
+try: resource.prlimit(child, resource.RLIMIT_NOFILE, (0, 0))
+except PermissionError: print('denied')
+else: print('allowed')
+os.kill(child, 9)
+"""
+    async with shell(tree, python(code)) as (_, lines):
+        assert lines == ["denied"]
