@@ -311,10 +311,10 @@ async def test_cpu_limit(mesh: Mesh, method: str) -> None:
 def _burn(seconds: float) -> tuple[float, float]:
     import time
 
-    start = time.monotonic()
-    while time.process_time() < seconds:
+    start, imports = time.monotonic(), time.process_time()
+    while time.process_time() - imports < seconds:
         pass
-    return time.process_time(), time.monotonic() - start
+    return time.process_time() - imports, time.monotonic() - start
 
 
 async def test_rejoin_needs_no_token(mesh: Mesh) -> None:
