@@ -276,7 +276,7 @@ def _cpu_quota(agent: int, worker: int) -> float:
         group = parent.directory / cgroup_name(agent)
         files = [group / name for name in ("cpu.max", "cpu.cfs_quota_us", "cpu.cfs_period_us")]
         if values := " ".join(file.read_text() for file in files if file.exists()).split():
-            assert str(worker) in (group / "cgroup.procs").read_text().split()
+            assert any(str(worker) in file.read_text().split() for file in group.glob("*/cgroup.procs"))
             return int(values[0]) / int(values[1])
     pytest.fail("the agent has no cgroup with a CPU quota")
 
@@ -313,10 +313,10 @@ async def test_cpu_limit(mesh: Mesh, method: str) -> None:
 def _burn(seconds: float) -> tuple[float, float]:
     import time
 
-    start = time.monotonic()
-    while time.process_time() < seconds:
+    start, imports = time.monotonic(), time.process_time()
+    while time.process_time() - imports < seconds:
         pass
-    return time.process_time(), time.monotonic() - start
+    return time.process_time() - imports, time.monotonic() - start
 
 
 async def test_rejoin_needs_no_token(mesh: Mesh) -> None:
