@@ -19,6 +19,7 @@ import stat
 import sys
 import zlib
 from collections.abc import Collection, Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from importlib.metadata import distributions
@@ -226,6 +227,9 @@ class Sandbox:
     def clean_up(self) -> None:
         """Remove the files that the worker and its tasks left behind."""
         scratch.remove(self.work)
+        for name in ("passwd", "group"):
+            with suppress(OSError):
+                (self.work / name).unlink()
 
 
 def _write_database(file: Path, entry: str) -> None:
