@@ -117,9 +117,10 @@ SCHEDULER_HANDLERS = {
     "worker-status-change": "handle_worker_status_change",
 }
 """The patched operations, and the methods with which Dask handles them."""
-WORKER_HANDLERS = {"compute-task", "free-keys"}
+WORKER_HANDLERS = {"compute-task", "free-keys", "close"}
+WORKER_RPCS = {"terminate"}
 
-LISTED = {path.rpartition(".")[2] for path in (*FUNCTIONS, *ATTRIBUTES)} | WORKER_HANDLERS
+LISTED = {path.rpartition(".")[2] for path in (*FUNCTIONS, *ATTRIBUTES)} | WORKER_HANDLERS | WORKER_RPCS
 UNRELATED = {"_client"}
 """Names that Dask also defines, but that the product uses only on other objects."""
 
@@ -261,6 +262,7 @@ async def test_runtime_patches_are_listed():
             shadowed = {name for name in vars(instance) if inspect.isfunction(getattr(type(instance), name, None))}
             assert shadowed <= set(SIGNATURES.get(type(instance), ()))
         assert cluster.workers["a"].stream_handlers.keys() >= WORKER_HANDLERS
+        assert cluster.workers["a"].handlers.keys() >= WORKER_RPCS
 
 
 def test_version_range_matches_pyproject():

@@ -96,6 +96,7 @@ def test_work_continues_without_driver(shared_cluster):
             shared_cluster.wait_for_nodes("desk", "rack")
 
 
+@pytest.mark.e2e
 async def test_revoked_node_leaves_clusters(shared_cluster, tmp_path):
     shared_cluster.start_nodes("stolen")
     with shared_cluster.dask_client(set_as_default=False) as client:

@@ -9,7 +9,6 @@ import nbformat
 import pytest
 
 import computemesh as mesh
-from computemesh.exceptions import RequestRejectedError
 from computemesh.kernel.client.connection import disconnect
 from computemesh.node_agent.migration import MigrationError, self_test
 from computemesh.node_agent.resources.sandbox import select_sandbox
@@ -84,10 +83,13 @@ def inherited_descriptors():
         child = pool.apply_async(open_descriptors).get(60)
     return [name for number, name in before.items() if child.get(number) == name]
 
-def call_in_child(function, *args):
+def submit_abs():
+    return mesh.submit(abs, -1).result(60)
+
+def submit_in_child():
     mesh.connect()
     with multiprocessing.get_context("fork").Pool(1) as pool:
-        pool.apply_async(function, args).get(60)
+        return pool.apply_async(submit_abs).get(60)
 """
 
 
@@ -138,10 +140,8 @@ def test_dask_submit(client, notebook):
     client.submit(notebook["check_pool"], "fork").result(90)
 
 
-@pytest.mark.parametrize("call", [(mesh.connect,), (mesh.submit, abs, 1)], ids=["connect", "submit"])
-def test_child_cannot_use_mesh(client, notebook, call):
-    with pytest.raises(RequestRejectedError, match="child process .*cannot use the mesh"):
-        mesh.task(notebook["call_in_child"], executor="process").submit(*call).result(90)
+def test_forked_child_uses_cluster(client, notebook):
+    assert mesh.task(notebook["submit_in_child"], executor="process").submit().result(90) == 1
 
 
 @pytest.mark.parametrize("definitions", ["", NOTEBOOK], ids=["notebook", "cell"])

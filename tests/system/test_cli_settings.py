@@ -11,6 +11,7 @@ def test_log_level_reaches_child_processes():
         cluster.start_node("verbose", "--log-level", "debug", DASK_COMPUTEMESH__LOG_LEVEL="error")
         cluster.start_node("normal")
         cluster.wait_for_nodes("verbose", "normal")
+        cluster.dask_client().close()
         node = cluster.get_home("verbose")
         for home, name in [(cluster.home, "driver"), (cluster.home, "scheduler"), (node, "agent"), (node, "worker")]:
             file = home / "logs" / f"{name}.log"

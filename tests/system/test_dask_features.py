@@ -198,6 +198,7 @@ def test_restart_warns_about_other_clients(connection: mesh.Mesh):
     assert client.submit(abs, -1).result() == 1
 
 
+@pytest.mark.e2e
 def test_named_clusters_are_separate(connection: mesh.Mesh, home: Path):
     mesh.submit(abs, -5, job="first").result()
     with mesh.MeshCluster("second", home=home, n_workers=1, timeout=DEFAULT_TIMEOUT) as second:

@@ -228,6 +228,7 @@ def test_quota_limits_clusters_and_priority(harness, bob):
         harness.api.delete("/v1/quotas/bob")
 
 
+@pytest.mark.e2e
 def test_owner_excludes_user(harness, alice):
     home = harness.get_home("desk")
     with log_in(harness, "carol") as carol:
@@ -272,6 +273,7 @@ def is_listening(address: str) -> bool:
         return probe.connect_ex((host, int(port))) == 0
 
 
+@pytest.mark.e2e
 def test_scheduler_memory_is_limited(harness, alice):
     def allocate(dask_scheduler):
         dask_scheduler.ballast = b"x" * 600_000_000
@@ -285,6 +287,7 @@ def test_scheduler_memory_is_limited(harness, alice):
         erin.api.stop_cluster(erin.cluster)
 
 
+@pytest.mark.e2e
 def test_hostile_scheduler_cannot_flood_journal(harness, alice):
     def flood(dask_scheduler):
         for _ in range(900):

@@ -79,6 +79,7 @@ async def test_slots_pass_as_tasks_finish(mesh: Mesh, bob: Client, tmp_path: Pat
     assert [worker.nthreads for worker in mesh.scheduler.workers.values()] == [2]
 
 
+@pytest.mark.e2e
 async def test_preemption_after_grace_period(mesh: Mesh, bob: Client, tmp_path: Path) -> None:
     await mesh.join("n1", "--plain-logs", "--dedicated", "--threads", "1")
     await wait_for_slots(mesh, ada=1, bob=0)
@@ -96,6 +97,7 @@ async def test_preemption_after_grace_period(mesh: Mesh, bob: Client, tmp_path: 
     assert not mesh.driver.received(NodeEvent)
 
 
+@pytest.mark.e2e
 async def test_removed_worker_copies_results(mesh: Mesh) -> None:
     agent = await mesh.join("n1", *OPTIONS)
     await mesh.wait_for_worker(agent)
@@ -168,6 +170,7 @@ shares.MIN_CORES = 0.01
 """
 
 
+@pytest.mark.e2e
 async def test_worker_without_slots_is_throttled(mesh: Mesh, bob: Client) -> None:
     agent = await mesh.join("n1", *OPTIONS, setup=SMALL_BUDGET)
     await wait_for_slots(mesh, ada=2, bob=0)
@@ -186,6 +189,7 @@ def hold_memory(size: int, file: Path) -> int:
     return len(buffer)
 
 
+@pytest.mark.e2e
 async def test_memory_victim_is_above_its_share(mesh: Mesh, bob: Client, tmp_path: Path) -> None:
     grant(mesh, ada=7, bob=1)
     await mesh.join("n1", "--plain-logs", "--dedicated", "--threads", "8", "--memory", "1200MB")
@@ -212,6 +216,7 @@ async def test_owner_suspends_all_and_excludes_user(mesh: Mesh, bob: Client, dis
     assert len(psutil.Process(agent.process.pid).children()) <= 2  # ada's worker and her migration helper
 
 
+@pytest.mark.e2e
 async def test_failed_build_affects_only_its_user(mesh: Mesh, bob: Client) -> None:
     mesh.driver.clusters["bob"].environment = EnvironmentSpec("2.1")
     await mesh.join("n1", *OPTIONS)
@@ -228,6 +233,7 @@ def use_dask(queue: Queue) -> tuple[int, int, str]:
         return submitted, dask.delayed(abs)(-4).compute(), client.id
 
 
+@pytest.mark.e2e
 async def test_tasks_use_dask(mesh: Mesh, tmp_path: Path) -> None:
     # With one slot, the subtasks can run only if their parent secedes.
     await mesh.join("n1", "--plain-logs", "--dedicated", "--threads", "1")
@@ -243,6 +249,7 @@ async def test_tasks_use_dask(mesh: Mesh, tmp_path: Path) -> None:
     assert any(entry.startswith(prefix) for entry in path)
 
 
+@pytest.mark.e2e
 async def test_closed_worker_restarts_silently(mesh: Mesh) -> None:
     agent = await mesh.join("n1", *OPTIONS)
     await mesh.wait_for_worker(agent)

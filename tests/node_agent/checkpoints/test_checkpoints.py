@@ -241,9 +241,9 @@ async def test_replicates_after_runner_loss(cluster: Mesh):
 async def test_first_attempt_skips_lookup(cluster: Mesh):
     queries, handler = [], cluster.scheduler.handlers["mesh_checkpoints"]
 
-    async def record_query(comm: Any, worker: str, key: Any) -> Any:
+    async def record_query(worker: str, key: Any) -> Any:
         queries.append(key)
-        return await handler(comm, worker, key)
+        return await handler(worker, key)
 
     cluster.scheduler.handlers["mesh_checkpoints"] = record_query
     latch("early")

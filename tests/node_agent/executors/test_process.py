@@ -25,7 +25,7 @@ import pytest
 from distributed import CancelledError, Client, Reschedule, get_client, get_worker, worker_client
 
 import computemesh.runtime.output
-from computemesh.exceptions import RequestRejectedError, TaskDiedError, TaskInterruptedError
+from computemesh.exceptions import TaskDiedError, TaskInterruptedError
 from computemesh.node_agent.executors.process.channel import FrameKind, read_frame
 from computemesh.node_agent.executors.process.pool import WarmPool
 from computemesh.protocol.dask_extensions import SIGNAL_TASK_OP
@@ -375,7 +375,7 @@ async def test_worker_and_client_unavailable(cluster: Cluster) -> None:
     with pytest.raises(ValueError, match=r"get_worker\(\) is not available.*runs in its own process"):
         await cluster.submit(get_worker)
     for call in (get_client, with_worker_client):
-        with pytest.raises(RequestRejectedError, match="this scheduler does not issue credentials to tasks"):
+        with pytest.raises(ValueError, match="this worker is not part of a mesh"):
             await cluster.submit(call)
 
 
