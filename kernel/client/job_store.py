@@ -40,7 +40,7 @@ def list_records(client: Client) -> list[DetachedJobRecord]:
 
 
 def list_cluster_records(client: Client, security: ClusterSecurity) -> list[DetachedJobRecord]:
-    """Return the detached jobs of another cluster, without registering as its client. `client` lends its event loop."""
+    """Return the detached jobs of another cluster, without registering there. This uses the event loop of `client`."""
 
     async def fetch() -> list[str]:
         async with rpc(security.scheduler_address, connection_args=security.get_connection_args("client")) as scheduler:

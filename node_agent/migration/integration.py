@@ -240,7 +240,7 @@ class MigratableProcesses(ExternalProcesses):
             self._migrations.registry.set_paused(name, paused)
 
     def set_throttled(self, throttled: bool) -> None:
-        """Stop or continue the processes for one phase of a duty cycle. Migrations and snapshots go on."""
+        """Stop or continue the processes for one phase of a duty cycle. Migrations and snapshots continue."""
         if self._migrations is not None:
             self._migrations.registry.set_throttled(throttled)
 

@@ -215,6 +215,7 @@ def test_concurrent_notebooks_are_isolated(cluster, kernel):
         stop_kernel(kernels[1])
 
 
+@pytest.mark.e2e
 def test_quickstart_with_and_without_mesh(cluster, tmp_path, monkeypatch):
     path = REPOSITORY / "notebooks" / "quickstart.ipynb"
     for address in ("", cluster.scheduler_address):

@@ -100,6 +100,7 @@ def _spin_with_child() -> None:
         pass
 
 
+@pytest.mark.e2e
 async def test_killed_worker_restarts(mesh: Mesh) -> None:
     agent = await mesh.join("n1", "--plain-logs", "--dedicated")
     worker = await mesh.wait_for_worker(agent)
@@ -282,6 +283,7 @@ def _cpu_quota(agent: int, worker: int) -> float:
 
 
 @pytest.mark.parametrize("method", [pytest.param("quota", marks=pytest.mark.netns), "duty-cycle"])
+@pytest.mark.e2e
 async def test_cpu_limit(mesh: Mesh, method: str) -> None:
     if method == "quota" and not probe_mechanism(CgroupLimits(True, 0.4, 1 << 30, 100)).name.startswith(
         "a control group"

@@ -5,6 +5,7 @@ from computemesh.testing import MeshHarness, run_cli, wait_for
 MARKER = "Debug logging is enabled"
 
 
+@pytest.mark.e2e
 def test_log_level_reaches_child_processes():
     with MeshHarness() as cluster:
         cluster.start_driver("--log-level", "debug")

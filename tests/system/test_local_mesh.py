@@ -59,6 +59,7 @@ def test_lifecycle():
         cluster.get_client()
 
 
+@pytest.mark.e2e
 def test_client_controls_cluster(recwarn):
     with mesh.LocalMesh(n_nodes=0) as cluster:
         with cluster.get_client() as client:
@@ -90,6 +91,7 @@ def test_invalid_parameters(options, message):
         mesh.LocalMesh(**options)
 
 
+@pytest.mark.e2e
 def test_process_failures(monkeypatch):
     with mesh.LocalMesh(n_nodes=1) as cluster:
         cluster._harness.processes["node-1"].terminate()

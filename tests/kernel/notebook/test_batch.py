@@ -78,6 +78,7 @@ def test_retries(mesh, tmp_path):
 
 
 @pytest.mark.parametrize(("signum", "code"), [(signal.SIGINT, 130), (signal.SIGTERM, 143)])
+@pytest.mark.e2e
 def test_resume_after_signal(cluster, mesh, tmp_path, signum, code):
     out, gate, log = tmp_path / "out", tmp_path / "go", tmp_path / "log"
     wait = blocked_on(gate)

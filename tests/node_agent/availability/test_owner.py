@@ -255,6 +255,7 @@ async def cli_output(home: Path, *arguments: str) -> str:
     return text
 
 
+@pytest.mark.e2e
 async def test_pause_persists_across_restart(mesh: Mesh) -> None:
     mesh.policy("n1", idle_after="0 s")
     agent = await mesh.join("n1", "--plain-logs")
@@ -284,6 +285,7 @@ async def test_pause_persists_across_restart(mesh: Mesh) -> None:
     assert text.startswith("Error: No agent is running")
 
 
+@pytest.mark.e2e
 async def test_policy_reload(mesh: Mesh) -> None:
     mesh.policy("n1", idle_after="0 s")
     agent = await mesh.join("n1", "--plain-logs")
@@ -329,6 +331,7 @@ async def test_policy_reload(mesh: Mesh) -> None:
     assert "owner" in rows["idle-after"]
 
 
+@pytest.mark.e2e
 async def test_new_limits_apply_to_next_worker(mesh: Mesh) -> None:
     mesh.policy("n1", idle_after="0 s")
     agent = await mesh.join("n1", "--plain-logs", "--threads", "2", "--memory", "2GB")

@@ -148,6 +148,7 @@ def require_counter(tree: ProcessTree, *files: str) -> None:
         pytest.skip("this user has no cgroup with this counter")
 
 
+@pytest.mark.netns  # Needs a cgroup.
 async def test_unmapped_memory_counts(tree: ProcessTree, events: list[NodeEvent]) -> None:
     code = "for _ in range(160): os.write(os.memfd_create('x'), bytes(2**19))\nprint('ready'); time.sleep(600)"
     async with shell(tree, python(code)) as (run, lines):
@@ -161,6 +162,7 @@ async def test_unmapped_memory_counts(tree: ProcessTree, events: list[NodeEvent]
     assert not any(directory.exists() for directory in directories)
 
 
+@pytest.mark.netns  # Needs a cgroup.
 async def test_cpu_of_ignored_children_counts(tree: ProcessTree) -> None:
     code = """
 signal.signal(signal.SIGCHLD, signal.SIG_IGN)

@@ -426,7 +426,7 @@ def test_disk_usage_includes_hidden_files(tmp_path: Path) -> None:
     hidden.chmod(0)
     used = scratch.usage(tmp_path)
     assert used["tasks/12"] >= 100_000
-    assert used["tmp"] == 0
+    assert used["tmp"] == 512 * sum(path.lstat().st_blocks for path in (tmp_path / "tmp", tmp_path / "tmp" / "link"))
     scratch.remove(tmp_path)
     assert list(tmp_path.iterdir()) == []
     assert scratch.find_host_pid(os.getpid(), [1, os.getpid()]) == os.getpid()
