@@ -47,6 +47,7 @@ class ClusterService:
 
     def __init__(self, context: ClusterContext, wheels: WheelStore) -> None:
         self.context, self._wheels = context, wheels
+        context.directory.mkdir(mode=0o700, exist_ok=True)
         self._state = context.events.state
         self._clusters: dict[str, Cluster] = {}
         self._runs: dict[str, asyncio.Task[None]] = {}
