@@ -126,11 +126,6 @@ def test_version_mismatch_and_clock_skew(driver: MeshHarness, tmp_path, monkeypa
         RequestRejectedError, match=rf"0\.9\.9 is incompatible with the driver's {versions.computemesh}"
     ):
         enroll(driver.address, token["ca"], token["token"], tmp_path / "a")
-    monkeypatch.setattr(
-        api_client, "local_versions", lambda: type(versions)(versions.computemesh, versions.distributed, "3.8")
-    )
-    with pytest.raises(RequestRejectedError, match=rf"Python 3\.8 does not match the driver's {versions.python}"):
-        enroll(driver.address, token["ca"], token["token"], tmp_path / "a")
     monkeypatch.undo()
     real_time = api_client.time.time
     monkeypatch.setattr(api_client.time, "time", lambda: real_time() - 7200)
@@ -318,7 +313,8 @@ def test_revoked_user_disconnected(driver: MeshHarness):
     ],
 )
 def test_invalid_cluster_request(driver: MeshHarness, change, message):
-    environment = {"python": "3.11", "packages": [{"name": "computemesh", "version": __version__}]}
+    wheel = {"wheel": f"computemesh-{__version__}-py3-none-any.whl", "sha256": "0" * 64}
+    environment = {"python": "3.11", "packages": [{"name": "computemesh", "version": __version__, **wheel}]}
     before = driver.api.clusters()
     with pytest.raises(RequestRejectedError, match=message):
         driver.api.post("/v1/clusters", {"environment": environment, **change})

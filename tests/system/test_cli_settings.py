@@ -1,5 +1,7 @@
 """Log levels and invalid configuration with a real driver and agent."""
 
+import pytest
+
 from computemesh.testing import MeshHarness, run_cli, wait_for
 
 MARKER = "Debug logging is enabled"
