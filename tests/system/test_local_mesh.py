@@ -126,7 +126,7 @@ def test_demo_without_sandbox(tmp_path: Path, monkeypatch):
         "Killed node-",
         "All 16 scores equal",
     ):
-        assert expected in demo.stdout
+        assert expected in " ".join(demo.stdout.split())
     assert (tmp_path / ".demo" / "scores.png").read_bytes().startswith(b"\x89PNG")
 
 

@@ -10,7 +10,7 @@ import asyncio
 import datetime as dt
 import pickle
 from collections import Counter
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from random import Random
 from typing import Any
 from zoneinfo import ZoneInfo
@@ -263,9 +263,7 @@ class Simulation:
             await machine.worker.start(self.scheduler.address)
         elif machine.should_stop_worker(self.clock.seconds):
             leaving, machine.worker = machine.worker, None
-        heartbeat = Heartbeat(
-            sequence=1, harvest=state, worker=machine.worker.address if machine.worker is not None else ""
-        )
+        heartbeat = Heartbeat(sequence=1, harvest=state)
         self._registry.record_heartbeat(machine.name, self.clock.seconds, heartbeat)
         return leaving
 
@@ -278,7 +276,11 @@ class Simulation:
 
     def _step_driver(self) -> None:
         self._registry.check(self.clock.seconds, 1e9)
-        nodes = [self._registry.node(enrolled) for enrolled in self._enrolled.values()]
+        workers = {machine.name: machine.worker.address for machine in self.machines if machine.worker is not None}
+        nodes = [
+            replace(self._registry.node(enrolled), worker=workers.get(name, ""))
+            for name, enrolled in self._enrolled.items()
+        ]
         change = diff_nodes(self._sent_nodes, nodes)
         self._sent_nodes = {node.name: node for node in nodes}
         self.plugin.update_nodes(apply_nodes_delta(self.plugin.registry.nodes, change), change.removed)

@@ -296,7 +296,8 @@ def test_hostile_scheduler_cannot_flood_journal(harness, alice):
     reliability = harness.node("desk")["reliability"]
     with log_in(harness, "frank") as frank:
         frank.client.run_on_scheduler(flood)
-        frank.api.get("/v1/failures")  # The scheduler sends its pending events before each response.
+        # The scheduler sends its pending events before each response, and the driver reads a flood slowly.
+        wait_for(lambda: frank.api.get("/v1/failures") is not None, "the driver to read all events")
         events = harness.events("quorum-mismatch")
         assert 0 < len(events) < 900
         assert {event["data"]["user"] for event in events} == {"frank"}
