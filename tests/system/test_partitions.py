@@ -108,7 +108,7 @@ def test_tasks_reattach_after_suspend(cluster: MeshHarness, directory: Path):
         return sorted(file.name.split(".")[1] for file in directory.glob(f"{name}.*"))
 
     with cluster.dask_client() as client:
-        client.wait_for_workers(len(NODES), timeout=TIMEOUT)
+        wait_for(lambda: len(client.nthreads()) == len(NODES), "both workers")
         placement = {"workers": [laptop], "allow_other_workers": True, "pure": False}
         tasks = {"thread": client.submit(block_per_node, str(directory), "thread", **placement)}
         with dask.annotate(executor="process"):
@@ -128,7 +128,7 @@ def test_tasks_reattach_after_suspend(cluster: MeshHarness, directory: Path):
 
 def test_worker_partitioned_from_data(cluster: MeshHarness):
     with cluster.dask_client() as client:
-        client.wait_for_workers(len(NODES), timeout=TIMEOUT)
+        wait_for(lambda: len(client.nthreads()) == len(NODES), "both workers")
         addresses = {worker["name"]: address for address, worker in client.scheduler_info(-1)["workers"].items()}
         (data,) = client.scatter([bytes(1000)], workers=[addresses["n1"]])
         with cluster.hosts["n1"].degraded_link(LinkConditions(blocked_host=cluster.hosts["n2"].address)):
