@@ -48,20 +48,20 @@ def parse_server_name(data: bytes) -> str | None:
     return names[0] if names else ""
 
 
-async def _wait_until_readable(connection: socket.socket) -> None:
+async def _wait_until_readable(fd: int) -> None:
     loop, readable = asyncio.get_running_loop(), asyncio.Event()
-    loop.add_reader(connection, readable.set)
+    loop.add_reader(fd, readable.set)
     try:
         await readable.wait()
     finally:
-        loop.remove_reader(connection)
+        loop.remove_reader(fd)
 
 
 async def _route(connection: socket.socket, directory: Path) -> None:
     """Pass `connection` to its scheduler. Close it if there is none."""
     with connection, contextlib.suppress(OSError):
         async with asyncio.timeout(HANDSHAKE_TIMEOUT):
-            await _wait_until_readable(connection)
+            await _wait_until_readable(connection.fileno())
             while data := connection.recv(MAX_HELLO_SIZE, socket.MSG_PEEK):
                 if (name := parse_server_name(data)) is not None:
                     break
@@ -89,7 +89,8 @@ async def serve(listener: socket.socket, directory: Path) -> None:
 
 async def _run(listeners: list[int], directory: Path, orphan_timeout: float) -> None:
     servers = [asyncio.create_task(serve(socket.socket(fileno=fd), directory)) for fd in listeners]
-    await asyncio.to_thread(sys.stdin.read)  # returns when the driver exits
+    # This returns when the driver exits. A thread could keep the port open after the process appears to have exited.
+    await _wait_until_readable(sys.stdin.fileno())
     await asyncio.wait(servers, timeout=orphan_timeout)
 
 

@@ -249,9 +249,8 @@ def test_unauthenticated_data_not_unpickled(driver: MeshHarness, tmp_path, port)
         address = ("127.0.0.1", int(driver.worker_address("target").rpartition(":")[2]))
     elif port == "agent":
         driver.start_nodes("receiver")
-        if not (ports := get_migration_ports(driver, "receiver")):
-            pytest.skip("this machine does not support migration")
-        address = ("127.0.0.1", ports[0])
+        wait_for(lambda: driver.node("receiver")["accepts_migrations"], "the migration self-test to pass")
+        address = ("127.0.0.1", get_migration_ports(driver, "receiver")[0])
     else:
         address = ("127.0.0.1", getattr(driver, port))
     for content in (b"\x00" * 64, b"GET / HTTP/1.0\r\n\r\n", attack, len(attack).to_bytes(8, "little") + attack):
