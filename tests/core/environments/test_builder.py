@@ -7,6 +7,7 @@ import sys
 from dataclasses import replace
 from importlib.metadata import version
 from pathlib import Path
+from types import SimpleNamespace
 
 import dask
 import pytest
@@ -145,6 +146,10 @@ async def test_build_disk_limit(node, monkeypatch, constant, value, exits, messa
         (writable[0] / "large").write_bytes(os.urandom(200_000))
         return 0 if exits else await asyncio.Event().wait()
 
+    def get_disk_usage(directory):  # Other tests change the free space of the real disk.
+        return SimpleNamespace(free=2**40 - sum(file.stat().st_size for file in directory.glob("large")))
+
+    monkeypatch.setattr(limits.shutil, "disk_usage", get_disk_usage)
     monkeypatch.setattr(limits, constant, value)
     monkeypatch.setattr(limits, "CHECK_INTERVAL", 0.01)
     node.runner = fill
@@ -154,6 +159,16 @@ async def test_build_disk_limit(node, monkeypatch, constant, value, exits, messa
             await node.prepare(pins("alpha"))
     await node.builder.wait_for_maintenance()
     assert not list(node.directory.rglob("large"))
+
+
+async def test_small_build_is_not_scanned(tmp_path, monkeypatch):
+    async def run(user, command, **options):
+        return 0
+
+    monkeypatch.setattr(limits.shutil, "disk_usage", lambda _: SimpleNamespace(free=2**40))
+    monkeypatch.setattr(limits, "measure_size", lambda _: 2**50)
+    runner = limits.DiskLimitedRunner(run)
+    assert await runner("ann", [], writable=[tmp_path], readable=[], variables={}, on_output=print) == 0
 
 
 def test_verification_reads_each_package_once(tmp_path, monkeypatch):
