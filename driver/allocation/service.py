@@ -245,12 +245,12 @@ class AllocationService:
         now, granted = time.monotonic(), assignment.slots.get(cluster.id, {})
         in_use = {*assignment.needed.get(cluster.id, ()), *cluster.demand.data_nodes, *cluster.demand.busy}
         usable = [
-            offer.name
+            offer
             for offer in offers
             if (offer.users is None or cluster.user in offer.users) and not self._is_outside_pools(cluster, offer.name)
         ]
         blocked = cluster.get_blocked_nodes()
-        for node in usable:
+        for node in (offer.name for offer in usable):
             allocation = cluster.allocations.get(node)
             if allocation is not None and node in blocked:
                 allocation.slots = 0
@@ -261,12 +261,7 @@ class AllocationService:
                     allocation.needed_at = now
             elif allocation is not None:
                 self._end_allocation(cluster, node, "the cluster was scaled down")
-        error = ""
-        # A node that has already run the environment may only be in use by its owner, so tasks wait for it.
-        all_failed = usable and cluster.failed_nodes.keys() >= set(usable) and not cluster.allocations
-        if all_failed and cluster.working_environment != cluster.record.environment.digest:
-            node = usable[0]
-            error = f"No node can run your environment. On {node}: {cluster.failed_nodes[node].reason}"
+        error = _explain_failure(cluster, usable)
         cluster.set_notice(AllocationNotice(waiting_reason=assignment.waiting.get(cluster.id, ""), error=error))
 
     def _release_allocations(self, nodes: Mapping[str, Node]) -> None:
@@ -397,6 +392,21 @@ def build_offers(
         )
         for node in schedulable
     ]
+
+
+def _explain_failure(cluster: Cluster, usable: Sequence[NodeOffer]) -> str:
+    """Return an error if all `usable` nodes that could run the cluster's tasks have failed to run its environment."""
+    failed = next((offer.name for offer in usable if offer.name in cluster.failed_nodes), None)
+    # A node that has already run the environment may only be in use by its owner, so tasks wait for it.
+    if failed is None or cluster.allocations or cluster.working_environment == cluster.record.environment.digest:
+        return ""
+    demand = cluster.demand.demand
+    listed = {node for group in demand for node in group.nodes or ()}
+    # A restricted node is tried only if the demand lists it. Without demand, the next task may list it.
+    remaining = (offer for offer in usable if offer.name not in cluster.failed_nodes)
+    if any(not offer.restricted or not demand or offer.name in listed for offer in remaining):
+        return ""
+    return f"No node can run your environment. On {failed}: {cluster.failed_nodes[failed].reason}"
 
 
 def _is_plausible(node: Node) -> bool:

@@ -130,3 +130,18 @@ async def test_huge_numbers_do_not_stop_allocation(driver):
     report(driver, "desk", running(cluster, slots=10**400, running=10**400))
     await driver.allocations.run_round()
     assert json.loads(json.dumps(to_builtins(cluster.describe())))["slots"] == 1
+
+
+async def test_restricted_node_does_not_delay_failure(driver):
+    join(driver, "desk")
+    join(driver, "strict", task_allowlist=TaskAllowlist(executors=("process",)))
+    cluster = await start(driver)
+    report(driver, "desk", AllocationStatus(cluster.id, AllocationState.FAILED, error="no wheel"))
+    await driver.allocations.run_round()
+    assert cluster.notice.error == "No node can run your environment. On desk: no wheel"
+
+    for demand in (), (Demand(1, nodes=("strict",)),):
+        cluster.demand = DemandReport(demand=demand, clients=1)
+        await driver.allocations.run_round()
+        assert not cluster.notice.error
+    assert cluster.allocations.keys() == {"strict"}
