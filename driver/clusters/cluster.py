@@ -31,6 +31,7 @@ from computemesh.driver.state.event_kinds import resolve_scheduler_kind
 from computemesh.driver.state.event_log import EventLog
 from computemesh.driver.state.model import ClusterRecord
 from computemesh.environments.builder import EnvironmentBuilder, EnvironmentBuildError
+from computemesh.exceptions import ComputeMeshError
 from computemesh.models.clusters import (
     AllocationState,
     AllocationStatus,
@@ -372,13 +373,15 @@ class Cluster:
             environment = self.requested_environment
             try:
                 await self._context.builder.prepare(self.user, self.id, environment, self._report_progress)
-            except (EnvironmentBuildError, OSError) as error:
+                text = f"Packages were added to cluster {self.id}"
+                self.record_event("cluster-updated", text, environment=to_builtins(environment))
+            except Exception as error:  # Clients wait for the result, so no error may end this loop.
+                if not isinstance(error, ComputeMeshError | OSError):
+                    logger.exception("Unexpected error while adding packages to cluster %s", self.id)
                 self._error = f"The driver cannot install the added packages for the scheduler: {error}"
                 self.requested_environment = self.record.environment
                 self._environment_requested.clear()
             else:
-                text = f"Packages were added to cluster {self.id}"
-                self.record_event("cluster-updated", text, environment=to_builtins(environment))
                 self._views.set_packages(self._get_packages())
                 self.failed_nodes.clear()
                 self.reconfigure()

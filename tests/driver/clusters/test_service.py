@@ -11,6 +11,7 @@ import pytest
 from computemesh._version import __version__
 from computemesh.driver.app import ListenConfig, create_driver
 from computemesh.driver.clusters.cluster import Cluster, limit_demand
+from computemesh.environments.compatibility import MAX_PACKAGES
 from computemesh.models.clusters import AllocationState, AllocationStatus, ClusterRequest, Demand
 from computemesh.models.environment import EnvironmentSpec, Package
 from computemesh.models.node import HarvestState, NodeInfo, TaskAllowlist
@@ -145,3 +146,13 @@ async def test_restricted_node_does_not_delay_failure(driver):
         await driver.allocations.run_round()
         assert not cluster.notice.error
     assert cluster.allocations.keys() == {"strict"}
+
+
+async def test_too_many_added_packages_are_reported(driver):
+    cluster = await start(driver, *(Package(f"p{number}", "1") for number in range(MAX_PACKAGES - 1)))
+    cluster.supervisor.started = True
+    updates = asyncio.create_task(cluster._install_packages())
+    assert driver.clusters.start("alice", request(PROJECT)) is cluster
+    await cluster.wait_until_settled(5)
+    assert f"the limit is {MAX_PACKAGES}" in cluster.describe().error
+    assert updates.cancel()
