@@ -134,11 +134,6 @@ class ClusterService:
         """Remove a cluster at once. Its processes are stopped in the background."""
         if self._clusters.pop(cluster.id, None) is None:
             return
-        with self.context.events.transaction():
-            for node in cluster.allocations:
-                text = f"Cluster {cluster.id} left {node}: it was stopped"
-                cluster.record_event("allocation-ended", text, node, actor=cluster.user)
-            cluster.record_event("cluster-stopped", f"Cluster {cluster.id} of {cluster.user} was stopped: {reason}")
         self._stopped_scheduler_starts += cluster.scheduler_starts
         self._stop_reasons[cluster.id] = cluster.user, reason
         if len(self._stop_reasons) > MAX_STOP_REASONS:
@@ -147,6 +142,12 @@ class ClusterService:
         cleanup = asyncio.create_task(_clean_up(cluster, self._runs.pop(cluster.id)))
         self._cleanups.add(cleanup)
         cleanup.add_done_callback(self._cleanups.discard)
+        # This comes last, so that the scheduler is stopped even if the journal cannot be written.
+        with self.context.events.transaction():
+            for node in cluster.allocations:
+                text = f"Cluster {cluster.id} left {node}: it was stopped"
+                cluster.record_event("allocation-ended", text, node, actor=cluster.user)
+            cluster.record_event("cluster-stopped", f"Cluster {cluster.id} of {cluster.user} was stopped: {reason}")
 
     def revoke(self, name: str) -> None:
         """Stop the clusters of a revoked user. If `name` was a node, make all clusters reject its certificates."""

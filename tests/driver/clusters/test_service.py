@@ -11,6 +11,7 @@ import pytest
 from computemesh._version import __version__
 from computemesh.driver.app import ListenConfig, create_driver
 from computemesh.driver.clusters.cluster import Cluster, limit_demand
+from computemesh.driver.state.journal import Journal
 from computemesh.environments.compatibility import MAX_PACKAGES
 from computemesh.models.clusters import AllocationState, AllocationStatus, ClusterRequest, Demand
 from computemesh.models.environment import EnvironmentSpec, Package
@@ -156,3 +157,13 @@ async def test_too_many_added_packages_are_reported(driver):
     await cluster.wait_until_settled(5)
     assert f"the limit is {MAX_PACKAGES}" in cluster.describe().error
     assert updates.cancel()
+
+
+async def test_cluster_is_closed_if_journal_fails(driver, monkeypatch):
+    cluster = await start(driver)
+    with monkeypatch.context() as patch:
+        patch.setattr(Journal, "append", Mock(side_effect=OSError("disk full")))
+        with pytest.raises(OSError, match="disk full"):
+            driver.clusters.stop(cluster, "it was idle")
+    await driver.clusters.stop_all()
+    assert not (driver.clusters.context.directory / cluster.id).exists()
