@@ -183,15 +183,21 @@ class ClusterService:
         idle_timeout = config.get_seconds("clusters.idle-timeout")
         while True:
             await asyncio.sleep(CHECK_INTERVAL)
-            now = time.monotonic()
-            for cluster in self.list():
-                if cluster.in_use:
-                    cluster.used_at = now
-                if now - cluster.used_at > idle_timeout:
-                    self.stop(cluster, f"it was idle for {idle_timeout:g} s")
-                elif now - cluster.configured_at > cluster.certificate_lifetime / 2:
-                    cluster.configure_scheduler()
-            await self._enforce_limits()
+            try:
+                self._check_clusters(idle_timeout)
+                await self._enforce_limits()
+            except Exception:
+                logger.exception("A check of the clusters failed")
+
+    def _check_clusters(self, idle_timeout: float) -> None:
+        now = time.monotonic()
+        for cluster in self.list():
+            if cluster.in_use:
+                cluster.used_at = now
+            if now - cluster.used_at > idle_timeout:
+                self.stop(cluster, f"it was idle for {idle_timeout:g} s")
+            elif now - cluster.configured_at > cluster.certificate_lifetime / 2:
+                cluster.configure_scheduler()
 
     async def _enforce_limits(self) -> None:
         limit = config.get_bytes("clusters.scheduler-memory")

@@ -4,7 +4,7 @@ import asyncio
 import datetime
 import json
 from dataclasses import replace
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -167,3 +167,11 @@ async def test_cluster_is_closed_if_journal_fails(driver, monkeypatch):
             driver.clusters.stop(cluster, "it was idle")
     await driver.clusters.stop_all()
     assert not (driver.clusters.context.directory / cluster.id).exists()
+
+
+async def test_checks_continue_after_error(driver, monkeypatch):
+    monkeypatch.setattr("computemesh.driver.clusters.service.CHECK_INTERVAL", 0)
+    # Only the cancellation in the second check may end the loop.
+    monkeypatch.setattr(driver.clusters, "_enforce_limits", AsyncMock(side_effect=[OSError, asyncio.CancelledError]))
+    with pytest.raises(asyncio.CancelledError):
+        await driver.clusters.run()
