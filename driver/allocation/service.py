@@ -317,6 +317,8 @@ class AllocationService:
                 slots[node][cluster.id] = allocation.slots
                 if node in self._sent and now - allocation.configured_at > cluster.certificate_lifetime / 2:
                     self._configure(cluster, node, allocation)
+        for node in self._sent.keys() - self._events.state.nodes.keys():
+            del self._sent[node]
         for node, previous in self._sent.items():
             known = (*(previous.slots if previous else ()), *self._nodes.registry.runtime(node).allocations)
             stopped = tuple(sorted({name for name in known if self._clusters.find(name) is None}))

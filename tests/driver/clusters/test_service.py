@@ -175,3 +175,11 @@ async def test_checks_continue_after_error(driver, monkeypatch):
     monkeypatch.setattr(driver.clusters, "_enforce_limits", AsyncMock(side_effect=[OSError, asyncio.CancelledError]))
     with pytest.raises(asyncio.CancelledError):
         await driver.clusters.run()
+
+
+async def test_removed_node_is_forgotten(driver):
+    join(driver, "desk")
+    runtimes = driver.nodes.registry._runtimes
+    driver.agents.remove_from_mesh("desk")
+    await driver.allocations.run_round()
+    assert "desk" not in runtimes
