@@ -35,19 +35,29 @@ async def run_router(listeners: Sequence[socket.socket], directory: Path, state_
     fds = [listener.fileno() for listener in listeners]
     arguments = [str(directory), str(config.get_seconds("driver.scheduler-orphan-timeout")), *map(str, fds)]
     while True:
-        process = await asyncio.create_subprocess_exec(
-            *(sys.executable, "-m", "computemesh.driver.clusters.router", *arguments),
-            stdin=asyncio.subprocess.PIPE,
-            stdout=asyncio.subprocess.DEVNULL,
-            stderr=asyncio.subprocess.DEVNULL,  # a pipe that is inherited from the driver would stay open after a crash
-            pass_fds=fds,
-            start_new_session=True,
-        )
         try:
-            write_private(state_file, f"{process.pid} {get_start_time(process.pid)}".encode())
-            logger.error("The router exited with status %d and will be restarted", await process.wait())
-        finally:
-            with contextlib.suppress(ProcessLookupError):
-                process.kill()
-            await process.wait()
+            status = await _run_once(arguments, fds, state_file)
+        except OSError:
+            logger.exception("The router failed to start. No scheduler is reachable until the next attempt succeeds.")
+        else:
+            logger.error("The router exited with status %d and will be restarted", status)
         await asyncio.sleep(RESTART_DELAY)
+
+
+async def _run_once(arguments: Sequence[str], fds: Sequence[int], state_file: Path) -> int:
+    """Run one router process, and return its exit status."""
+    process = await asyncio.create_subprocess_exec(
+        *(sys.executable, "-m", "computemesh.driver.clusters.router", *arguments),
+        stdin=asyncio.subprocess.PIPE,
+        stdout=asyncio.subprocess.DEVNULL,
+        stderr=asyncio.subprocess.DEVNULL,  # a pipe that is inherited from the driver would stay open after a crash
+        pass_fds=fds,
+        start_new_session=True,
+    )
+    try:
+        write_private(state_file, f"{process.pid} {get_start_time(process.pid)}".encode())
+        return await process.wait()
+    finally:
+        with contextlib.suppress(ProcessLookupError):
+            process.kill()
+        await process.wait()

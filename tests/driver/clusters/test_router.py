@@ -4,10 +4,12 @@ import asyncio
 import contextlib
 import socket
 import ssl
+from unittest.mock import AsyncMock
 
 import pytest
 from tornado.netutil import bind_unix_socket
 
+from computemesh.driver.clusters import router_process
 from computemesh.driver.clusters.router import get_connections_socket, parse_server_name, serve
 
 
@@ -62,3 +64,11 @@ async def test_unknown_name_is_closed(address, tmp_path, name):
         client.setblocking(False)
         with contextlib.suppress(ConnectionResetError):
             assert await asyncio.get_running_loop().sock_recv(client, 1) == b""
+
+
+async def test_failed_start_is_retried(tmp_path, monkeypatch):
+    monkeypatch.setattr(router_process, "RESTART_DELAY", 0)
+    # Only the cancellation in the second start may end the loop.
+    monkeypatch.setattr(asyncio, "create_subprocess_exec", AsyncMock(side_effect=[OSError, asyncio.CancelledError]))
+    with pytest.raises(asyncio.CancelledError):
+        await router_process.run_router([], tmp_path, tmp_path / "router")
