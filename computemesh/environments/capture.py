@@ -43,6 +43,8 @@ CACHE_LIFETIME = 7 * 86400
 """Seconds after which an unused entry of the client's cache is removed."""
 CACHED_WHEELS = 5
 """Number of wheels that the client keeps of each package."""
+INDEX_RETRY_DELAY = 60.0
+"""Seconds until an index that did not answer is asked again. A query can delay a cell by several seconds."""
 _PLATFORMS = (
     {"sys_platform": "linux", "platform_system": "Linux", "os_name": "posix"},
     {"sys_platform": "darwin", "platform_system": "Darwin", "os_name": "posix"},
@@ -72,7 +74,9 @@ class _Inventory:
     excluded: tuple[str, ...]
     warnings: tuple[str, ...]
     queried: dict[str, bool]
-    """Whether a private index lists each ``name==version``. Empty if an index did not answer."""
+    """Whether a private index lists each ``name==version``. A release is missing if an index did not answer."""
+    expires_at: float | None
+    """The Unix time at which to ask the indexes again, if one did not answer."""
 
 
 def capture_environment(path: Sequence[str] | None = None, cache: Path | None = None) -> CapturedEnvironment:
@@ -156,7 +160,7 @@ def _load_inventory(distributions: Mapping[str, Distribution], cache: Path) -> _
     queried: dict[str, bool] = {}
     with contextlib.suppress(OSError, msgspec.MsgspecError):
         previous, inventory = msgspec.json.decode(file.read_bytes(), type=tuple[str, _Inventory])
-        if previous == key:
+        if previous == key and (inventory.expires_at is None or time.time() < inventory.expires_at):
             return inventory
         queried = inventory.queried
     inventory = _take_inventory(distributions, settings, upload, exclude, queried)
@@ -207,7 +211,9 @@ def _take_inventory(
             "Nodes install the same versions from their package index, and skip those that it lacks."
         )
     excluded = tuple(name for name in distributions if name not in included and name.replace("-", "").isalnum())
-    return _Inventory(packages, tuple(sorted(uploads)), excluded, tuple(warnings), {} if failures else answers)
+    certain = {release: listed for release, listed in answers.items() if listed or release in queried or not failures}
+    expires_at = time.time() + INDEX_RETRY_DELAY if failures else None
+    return _Inventory(packages, tuple(sorted(uploads)), excluded, tuple(warnings), certain, expires_at)
 
 
 def _matches(name: str, patterns: Iterable[str]) -> bool:

@@ -5,6 +5,7 @@ import shutil
 import subprocess
 import sys
 import threading
+import time
 import zipfile
 from functools import partial
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
@@ -124,6 +125,20 @@ def test_private_index(notebook, tmp_path, monkeypatch, mirror):
     (warning,) = captured.warnings
     assert "environments.upload" in warning
     assert "hunter2" not in warning
+
+
+def test_unreachable_index_is_asked_again(notebook, monkeypatch):
+    answers = [({"inner"}, []), (set(), ["index (refused)"]), ({"later"}, [])]
+    monkeypatch.setattr("computemesh.environments.capture.find_private_packages", lambda *_: answers.pop(0))
+    notebook.add("inner")
+    notebook.capture()
+    notebook.add("later")
+    assert [get_uploads(notebook.capture()) for _ in range(2)] == [["inner"]] * 2
+
+    tomorrow = time.time() + 86400
+    monkeypatch.setattr(time, "time", lambda: tomorrow)
+    captured = notebook.capture()
+    assert (get_uploads(captured), captured.warnings) == (["inner", "later"], ())
 
 
 def test_index_settings(tmp_path):
