@@ -120,7 +120,7 @@ class ClusterRecord:
 
 
 class ClusterState:
-    """Nodes, tokens, certificates and sessions of the mesh."""
+    """The durable state of the whole mesh, such as its nodes, certificates, quotas and Dask clusters."""
 
     def __init__(self) -> None:
         self.nodes: dict[str, EnrolledNode] = {}
