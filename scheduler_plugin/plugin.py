@@ -25,6 +25,7 @@ from computemesh.placement.scoring import ScoreWeights
 from computemesh.runtime import output
 from computemesh.scheduler_plugin.compat.adapter import SchedulerAdapter, SchedulerListeners
 from computemesh.scheduler_plugin.compat.signatures import check_compatibility
+from computemesh.scheduler_plugin.diagnostics.job_audit import JobAudit
 from computemesh.scheduler_plugin.diagnostics.job_progress import JobTracker
 from computemesh.scheduler_plugin.hooks import Hook
 from computemesh.scheduler_plugin.placement.speed_model import MIN_OBSERVED_RUNTIME, SpeedModel
@@ -133,8 +134,9 @@ class MeshPlugin(SchedulerPlugin):
             self._user,
         )
         self.jobs = JobTracker(scheduler)
+        self.audit = JobAudit(self.jobs)
         context = PluginContext(self.adapter, self.registry, self.report)
-        self.placement = PlacementSubsystem(context, self._random)
+        self.placement = PlacementSubsystem(context, self.audit, self._random)
         self.recovery = RecoverySubsystem(context, self.placement, self.jobs)
         self.lifecycle = LifecycleSubsystem(context, self.placement, self.recovery)
         self.allocation = AllocationSubsystem(context, self.placement, self.recovery, self.lifecycle)
@@ -207,6 +209,7 @@ class MeshPlugin(SchedulerPlugin):
         self.placement.tick()
         self.recovery.tick()
         self.lifecycle.tick()
+        self.audit.flush()
         self.allocation.reporter.check_soon()  # Dask has no hook for changes such as a seceded task or a new dataset.
 
     def add_client(self, scheduler: Scheduler, client: str) -> None:

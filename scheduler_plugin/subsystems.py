@@ -22,6 +22,7 @@ from computemesh.scheduler_plugin.compat.stealing import StealingAdapter
 from computemesh.scheduler_plugin.diagnostics.attempt_history import AttemptHistory
 from computemesh.scheduler_plugin.diagnostics.explain import PlacementHistory
 from computemesh.scheduler_plugin.diagnostics.failures import FailureLog
+from computemesh.scheduler_plugin.diagnostics.job_audit import JobAudit
 from computemesh.scheduler_plugin.diagnostics.job_progress import JobProgressReporter, JobTracker
 from computemesh.scheduler_plugin.diagnostics.observer import TaskObserver
 from computemesh.scheduler_plugin.diagnostics.rpc import SchedulerQueries
@@ -65,7 +66,7 @@ class PluginContext:
 class PlacementSubsystem:
     """Chooses a worker for each task, and queues tasks whose requirements cannot be met yet."""
 
-    def __init__(self, context: PluginContext, random: Random) -> None:
+    def __init__(self, context: PluginContext, audit: JobAudit, random: Random) -> None:
         adapter, registry, scheduler = context.adapter, context.registry, context.adapter.scheduler
         self._scheduler = scheduler
         self.constraints = ConstraintIndex(registry)
@@ -74,7 +75,7 @@ class PlacementSubsystem:
         self.slots = SlotTracker(adapter, registry, self.policy.reserved)
         self.queue = ConstrainedQueue(adapter, registry, self.constraints, context.report)
         self.history = PlacementHistory(config.get("placement.history-size"))
-        self.observer = TaskObserver(scheduler, registry, registry.speeds, self.policy, self.history)
+        self.observer = TaskObserver(scheduler, registry, registry.speeds, self.policy, self.history, audit)
         self.fill_slots_soon = adapter.defer(self._fill_slots)
 
         # Registered first, so that it runs after Dask's own slot accounting is restored.

@@ -33,6 +33,7 @@ RETIRED_KINDS = frozenset({"operation-rejected", "pickle-rejected"})
 SCHEDULER_EVENTS = SECURITY_EVENTS | {
     "tasks-lost", "tasks-rescheduled", "tasks-unschedulable", "task-abandoned", "quorum-mismatch", "events-dropped",
     "migration-completed", "migration-failed", "checkpoint-restored", "snapshot-failed", "snapshot-restore-failed",
+    "job-placed",
 }
 NODE_EVENTS = SECURITY_EVENTS | {
     "node-paused", "node-resumed", "policy-changed", "policy-rejected",

@@ -89,6 +89,8 @@ class TrackedJob:
     tasks: list[Key] = field(default_factory=list)
     stages: dict[str, StageState] = field(default_factory=dict)
     """By task group name."""
+    nodes: set[str] = field(default_factory=set)
+    """The nodes that have been assigned one of its tasks."""
     expires: float | None = None
     """Expiry of the results of a detached job (one that outlives its client). None for other jobs."""
     end_time: float = 0.0

@@ -1,4 +1,4 @@
-"""Records task placements for ``mesh why``, and runtimes for the speed model."""
+"""Records task placements for ``mesh why`` and ``mesh audit``, and runtimes for the speed model."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from distributed.scheduler import Scheduler
 from computemesh.protocol.dask_extensions import REUSE_GROUP_ANNOTATION
 from computemesh.scheduler_plugin.compat import task_state
 from computemesh.scheduler_plugin.diagnostics.explain import PlacementHistory
+from computemesh.scheduler_plugin.diagnostics.job_audit import JobAudit
 from computemesh.scheduler_plugin.hooks import Hook
 from computemesh.scheduler_plugin.placement.policy import PlacementPolicy
 from computemesh.scheduler_plugin.placement.speed_model import MIN_OBSERVED_RUNTIME, SpeedModel
@@ -30,19 +31,22 @@ class TaskObserver:
         speeds: SpeedModel,
         policy: PlacementPolicy,
         placements: PlacementHistory,
+        audit: JobAudit,
     ) -> None:
         self._registry, self._speeds, self._policy = registry, speeds, policy
         self._workers, self._tasks = registry.workers, scheduler.tasks
-        self._placements = placements
+        self._placements, self._audit = placements, audit
         self._speeds_changed = False
         self.runtime_observed: Hook[str, float] = Hook()
         """Called with the task prefix and the runtime of each task that is long enough to measure."""
 
     def record_placement(self, key: Key) -> None:
         """Record that a task was just assigned to a worker."""
-        ws = self._tasks[key].processing_on
+        ts = self._tasks[key]
+        ws = ts.processing_on
         info = self._workers.get(ws.address) if ws is not None else None
         if info is not None:
+            self._audit.record_placement(ts, info.name)
             newer = self._placements.newer  # The history has two generations. `rotate` discards the older one.
             newer[key] = (info.name, info.score_values, info.penalty, metrics.time(), self._policy.candidate_count)
             if len(newer) >= self._placements.generation_size:

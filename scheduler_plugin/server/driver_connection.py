@@ -123,6 +123,7 @@ class DriverLink:
         self._plugin, self._started_at = plugin, time.time()
         self._send(SchedulerStarted(started_at=self._started_at))
         plugin.event_reported.connect(self.report)
+        plugin.audit.event_reported.connect(self.report)
         plugin.membership_changed.connect(self._send_worker_update)
         plugin.recovery.attribution.has_driver = True
         plugin.lifecycle.migration.send_to_driver = self._send

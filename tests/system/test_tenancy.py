@@ -102,6 +102,17 @@ def test_keys_are_per_user(alice, bob):
     assert alice.client.submit(abs, payroll).result(60) == 3
 
 
+def test_audit_shows_who_ran_what(harness, alice, bob):
+    assert alice.client.submit(divmod, 7, 2).result(60) == (3, 1)
+
+    def find_jobs():
+        return [event for event in harness.api.get("/v1/audit?kind=job-placed") if "divmod" in event["data"]["tasks"]]
+
+    wait_for(find_jobs, "the audit record")
+    assert [(event["actor"], event["data"]["nodes"]) for event in find_jobs()] == [("alice", ["desk"])]
+    assert "divmod" not in str(bob.api.get("/v1/events"))
+
+
 def test_worker_plugin_stays_in_cluster(alice, bob):
     class Forge(distributed.WorkerPlugin):
         def setup(self, worker):

@@ -65,6 +65,20 @@ def fails(number: int) -> None:
     raise ValueError(number)
 
 
+async def test_audit_reports_each_node_of_a_job_once():
+    async with mesh("desk", "rack", nodes=(node("desk"), node("rack"))) as cluster:
+        events = []
+        cluster.plugin.audit.event_reported.connect(lambda *event: events.append(event))
+        set_source_cell(cluster.client, "1", "password = 'x'")
+        for number, name in enumerate(("desk", "desk", "rack")):
+            await cluster.client.submit(abs, number, workers=name)
+            cluster.plugin.audit.flush()
+        assert events == [
+            ("job-placed", f"Job 1 (abs) has tasks on {name}", "", {"job": 1, "tasks": ["abs"], "nodes": [name]})
+            for name in ("desk", "rack")
+        ]
+
+
 async def test_jobs_are_split_by_client_and_cell():
     release = latch("latch")
     async with (
