@@ -138,12 +138,15 @@ class ClusterSession:
             If the driver is unreachable or refuses the cluster.
         """
         with self._lock, StatusLine() as line:
-            info = self._wait_for_scheduler(self._request(self._environment, self._options, line), line)
+            info = self._request(self._environment, self._options, line)
+            info = self._wait_for_environment(self._environment, info, line)
             security, self._renew_at = self.fetch_credentials(info.id)
             self.info, self.security = info, security
 
-    def _request(self, captured: CapturedEnvironment, options: ClusterOptions | None, line: StatusLine) -> ClusterInfo:
-        request = ClusterRequest(captured.spec, self.name, options, self.info.id)
+    def _request(
+        self, captured: CapturedEnvironment, options: ClusterOptions | None, line: StatusLine, cluster: str = ""
+    ) -> ClusterInfo:
+        request = ClusterRequest(captured.spec, self.name, options, cluster or self.info.id)
         try:
             return self.driver.start_cluster(request)
         except RequestRejectedError as error:
@@ -157,12 +160,31 @@ class ClusterSession:
         upload_wheels(self.driver, captured, line.show)
         return self.driver.start_cluster(request)
 
+    def _wait_for_environment(
+        self, captured: CapturedEnvironment, requested: ClusterInfo, line: StatusLine
+    ) -> ClusterInfo:
+        """Wait until the scheduler has the packages of `captured`. `requested` is the response to their request.
+
+        Another kernel can request packages at the same time. Its request can clear the error of this one, and its
+        failure cancels this one. The request is therefore repeated until it succeeds, or fails twice.
+        """
+        failures = 0
+        while True:
+            info = self._wait_for_scheduler(requested, line)
+            if not info.error and info.environment == requested.environment:
+                return info
+            failures += bool(info.error)
+            if info.phase is ClusterPhase.FAILED or failures == 2:
+                raise ClusterStartError(f"Cluster {info.id} cannot use your environment: {info.error}")
+            requested = self._request(captured, None, line, info.id)
+
     def _wait_for_scheduler(self, info: ClusterInfo, line: StatusLine) -> ClusterInfo:
+        """Wait until the scheduler runs with the requested packages, or the driver reports an error."""
         deadline = time.monotonic() + START_TIMEOUT
         # After a failed update, the two digests are equal again.
-        while info.error or info.phase is not ClusterPhase.RUNNING or info.scheduler_environment != info.environment:
-            if info.phase is ClusterPhase.FAILED or info.error:
-                raise ClusterStartError(f"Cluster {info.id} cannot use your environment: {info.error}")
+        while info.phase is not ClusterPhase.RUNNING or info.scheduler_environment != info.environment:
+            if info.error:
+                break
             if info.progress:
                 deadline = time.monotonic() + START_TIMEOUT
             elif time.monotonic() > deadline:
@@ -251,7 +273,7 @@ class ClusterSession:
                         self._report(f"The new packages are not on your cluster yet. {error}")
                         return
                     except ComputeMeshError as error:
-                        self._report(f"The new packages were not installed. {error}")
+                        self._report(f"The new packages were not installed. {error} Restart the kernel to try again.")
                     self._path_stamp = stamp
         self.report_failed_nodes()
 
@@ -270,10 +292,7 @@ class ClusterSession:
                     self._report(RESTART_WARNING)
                     return
             else:
-                try:
-                    self.info = self._wait_for_scheduler(info, line)
-                except ClusterStartError:  # The cause may be a package that another kernel requested at the same time.
-                    self.info = self._wait_for_scheduler(self._request(captured, None, line), line)
+                self.info = self._wait_for_environment(captured, info, line)
                 self._wait_for_nodes(info, line)
             self._environment = captured
 

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 
 import computemesh as mesh
-from computemesh.exceptions import ConfigurationError
-from computemesh.kernel.client.session import find_outdated_nodes
+from computemesh.exceptions import ClusterStartError, ConfigurationError
+from computemesh.kernel.client.session import ClusterSession, find_outdated_nodes
 from computemesh.kernel.display.cluster import StatusLine, describe_wait, format_cluster_html
 from computemesh.kernel.display.reports import row_from_driver
-from computemesh.models.clusters import AllocationState, AllocationStatus, ClusterInfo
+from computemesh.models.clusters import AllocationState, AllocationStatus, ClusterInfo, ClusterPhase
 
 RUNNING = AllocationStatus("c", AllocationState.RUNNING, "tls://worker", slots=1, environment="new")
 BUILDING = AllocationStatus("c", AllocationState.BUILDING, progress="Downloading torch")
@@ -40,6 +41,29 @@ def test_outdated_nodes():
     info = make_info(done=RUNNING, old=old, first_build=BUILDING, failed=replace(old, error="no wheel"))
     assert find_outdated_nodes(info) == ["old"]
     assert find_outdated_nodes(info, previous=info) == ["old", "failed"], "the error may be from an earlier build"
+
+
+INSTALLED = ClusterInfo("c", "ann", phase=ClusterPhase.RUNNING, environment="new", scheduler_environment="new")
+REQUESTED = replace(INSTALLED, scheduler_environment="old")
+CANCELLED = replace(REQUESTED, environment="old")
+REJECTED = replace(CANCELLED, error="no wheel")
+
+
+def wait_for_packages(monkeypatch, *responses: ClusterInfo) -> ClusterInfo:
+    driver = Mock(**{"start_cluster.return_value": REQUESTED, "cluster.side_effect": responses})
+    monkeypatch.setattr(ClusterSession, "driver", driver)
+    session = object.__new__(ClusterSession)
+    session.name = ""
+    return session._wait_for_environment(Mock(), REQUESTED, Mock())
+
+
+def test_failure_of_other_kernel_is_retried(monkeypatch):
+    assert wait_for_packages(monkeypatch, REJECTED, INSTALLED) == INSTALLED
+
+
+def test_cleared_error_is_not_a_success(monkeypatch):
+    with pytest.raises(ClusterStartError, match="no wheel"):
+        wait_for_packages(monkeypatch, CANCELLED, REJECTED, REJECTED)
 
 
 def test_wait_description():
