@@ -19,6 +19,8 @@ logger = logging.getLogger(__name__)
 
 MAX_PROGRESS_LENGTH = 500
 MAX_ERROR_LENGTH = 4000
+RETRY_DELAY = 60.0
+"""Seconds before a failed installation of added packages is repeated. The delay doubles after each attempt."""
 
 
 class Allocation:
@@ -114,10 +116,16 @@ class Allocation:
             self._on_change()
 
     async def _update_environment(self) -> None:
+        delay = RETRY_DELAY
         while True:
-            await self._spec_changed.wait()
+            try:
+                await asyncio.wait_for(self._spec_changed.wait(), delay if self._build_error else None)
+            except TimeoutError:
+                delay *= 2  # The error stays, so that the driver keeps tasks away during the retry.
+            else:
+                delay, self._build_error = RETRY_DELAY, ""
             self._spec_changed.clear()
-            spec, self._build_error = self._spec, ""
+            spec = self._spec
             try:
                 prepared = await self._builder.prepare(self.user, self.cluster, spec, self._set_progress, self._cuda)
                 prepared = replace(prepared, readable=(*prepared.readable, str(self._builder.library.directory)))
@@ -127,7 +135,7 @@ class Allocation:
                 self._build_error = str(error) or type(error).__name__
             else:
                 await self._use_environment(prepared)
-                self._digest = spec.digest
+                self._digest, self._build_error = spec.digest, ""
             self._set_progress("")
 
     async def _use_environment(self, prepared: PreparedEnvironment) -> None:
