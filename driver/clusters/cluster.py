@@ -267,6 +267,9 @@ class Cluster:
         """Install added packages for the scheduler, and then on the nodes."""
         self.used_at = self.requested_at = time.monotonic()
         self._error = ""
+        if self.notice.error:  # The cause, such as an unreachable index, may be gone.
+            self.failed_nodes.clear()
+            self.set_notice(AllocationNotice())
         self._context.changed.set()
         if environment != self.requested_environment:
             self.requested_environment = environment

@@ -89,6 +89,15 @@ async def test_removing_failed_package_gets_new_cluster(driver):
     assert driver.clusters.start("alice", request()) is not cluster
 
 
+async def test_new_client_retries_failed_nodes(driver):
+    join(driver, "desk")
+    cluster = await start(driver)
+    report(driver, "desk", AllocationStatus(cluster.id, AllocationState.FAILED, error="index down"))
+    await driver.allocations.run_round()
+    assert await start(driver) is cluster
+    assert (list(cluster.allocations), cluster.notice.error) == (["desk"], "")
+
+
 async def test_tasks_wait_for_node_that_worked(driver):
     join(driver, "desk")
     join(driver, "old")
