@@ -38,6 +38,7 @@ CHECK_INTERVAL = 1.0
 CONNECT_GRACE_PERIOD = 30.0
 """Seconds after its last use before an idle cluster may be replaced. Its client may still be connecting."""
 MAX_WORKERS = 1_000_000
+MIN_PRIORITY = -1_000_000
 MAX_POOLS = 100
 MAX_STOP_REASONS = 1000
 
@@ -277,7 +278,9 @@ class ClusterService:
         if len(options.pools) > MAX_POOLS or not all(0 < len(pool) < 64 for pool in options.pools):
             raise RequestRejectedError(f"Invalid pools {options.pools!r:.200}. Run `mesh pools` to list pools.")
         cap = get_quotas(self._state).get(user).max_priority
-        if not -MAX_WORKERS <= options.priority <= cap:
+        if options.priority < MIN_PRIORITY:
+            raise RequestRejectedError(f"Invalid priority {options.priority}. Use at least {MIN_PRIORITY}.")
+        if options.priority > cap:
             raise RequestRejectedError(
                 f"Your quota allows priorities up to {cap}, but you requested {options.priority}. "
                 "Use a lower priority, or ask your administrator to raise the quota.",
