@@ -51,7 +51,6 @@ from computemesh.utils.directories import measure_size
 from computemesh.utils.formatting import format_count
 
 __all__ = [
-    "CachedEnvironment",
     "CommandRunner",
     "EnvironmentBuildError",
     "EnvironmentBuilder",
@@ -86,20 +85,6 @@ class PreparedEnvironment:
     spec: EnvironmentSpec
     pythonpath: tuple[str, ...] = ()
     """Directories for ``PYTHONPATH``. If `built` is set, they replace the variable's inherited value."""
-
-
-@dataclass(frozen=True)
-class CachedEnvironment:
-    """An environment in the cache."""
-
-    user: str
-    spec: EnvironmentSpec
-    size: int
-    """Bytes, including files that are shared with other environments. Zero until it has been measured."""
-    last_used: float
-    """Unix time."""
-    clusters: tuple[str, ...]
-    """The clusters that use it."""
 
 
 class EnvironmentBuilder:
@@ -210,16 +195,6 @@ class EnvironmentBuilder:
         """Remove the other sets of `library` in the background. Raise `OSError` on failure."""
         if self.library.prune(keep):
             self._start_cleaning()
-
-    def describe(self) -> tuple[CachedEnvironment, ...]:
-        """Return the cached environments, most recently used first."""
-        environments = []
-        for directory in self._cache.list_directories("environments"):
-            if record := read_record(directory, EnvironmentRecord):
-                clusters = tuple(name for name, item in self._clusters.items() if item.environment == directory.name)
-                last_used = directory.stat().st_mtime
-                environments.append(CachedEnvironment(record.user, record.spec, record.size or 0, last_used, clusters))
-        return tuple(sorted(environments, key=lambda environment: -environment.last_used))
 
     async def wait_for_maintenance(self) -> None:
         """Wait until bytecode is compiled, sizes are measured and the cache is within its limit."""

@@ -124,6 +124,11 @@ def get_local_path(location: str) -> Path | None:
     return None if "://" in location else Path(location).expanduser().absolute()
 
 
+def is_available(location: str) -> bool:
+    """Return False for a local source that does not exist. pip ignores such a source, but uv fails."""
+    return (path := get_local_path(location)) is None or path.exists()
+
+
 def redact_credentials(text: str) -> str:
     """Remove user names and passwords from the URLs in `text`."""
     return re.sub(r"(?<=://)[^/\s]*@", "", text)

@@ -21,7 +21,13 @@ from computemesh import config
 from computemesh.environments import files
 from computemesh.environments.compatibility import checksums_match, normalize_name
 from computemesh.environments.distributions import compute_checksum, get_platform
-from computemesh.environments.indexes import IndexSettings, get_local_path, read_index_settings, redact_credentials
+from computemesh.environments.indexes import (
+    IndexSettings,
+    get_local_path,
+    is_available,
+    read_index_settings,
+    redact_credentials,
+)
 from computemesh.environments.interpreters import Interpreter, get_executable_name
 from computemesh.environments.pytorch import PYTORCH_PACKAGES, PyTorchBuild, get_pinned_version
 from computemesh.environments.venv import get_interpreter
@@ -303,17 +309,12 @@ class Installer:
             "UV_NO_WRAP": "1",
             "UV_DEFAULT_INDEX": self._inputs.as_uri() if settings.no_index else settings.default,
             "UV_INDEX": "" if settings.no_index else " ".join(settings.extra),
-            "UV_FIND_LINKS": ",".join(filter(_exists, settings.find_links)),
+            "UV_FIND_LINKS": ",".join(filter(is_available, settings.find_links)),
         }
         if settings.certificate and Path(settings.certificate).is_file():  # The sandbox may hide the original.
             copy = files.write_file(self._inputs / "certificates.pem", Path(settings.certificate).read_bytes())
             variables["SSL_CERT_FILE"] = str(copy)
         return variables
-
-
-def _exists(location: str) -> bool:
-    path = get_local_path(location)
-    return path is None or path.exists()  # pip ignores a missing directory, but uv fails.
 
 
 def _publish(staging: Path, destination: Path) -> None:

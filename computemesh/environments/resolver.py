@@ -24,6 +24,7 @@ from computemesh.environments.indexes import (
     IndexSettings,
     find_private_packages,
     get_local_path,
+    is_available,
     read_index_settings,
     redact_credentials,
 )
@@ -119,7 +120,7 @@ def _run_uv(arguments: Sequence[str], file: Path, settings: IndexSettings) -> No
     variables = {
         "UV_DEFAULT_INDEX": settings.default,
         "UV_INDEX": " ".join(settings.extra),
-        "UV_FIND_LINKS": ",".join(link for link in settings.find_links if _exists(link)),
+        "UV_FIND_LINKS": ",".join(link for link in settings.find_links if is_available(link)),
         "SSL_CERT_FILE": settings.certificate,
         "UV_INDEX_STRATEGY": os.environ.get("UV_INDEX_STRATEGY", "unsafe-best-match"),
         "UV_NO_WRAP": "1",
@@ -135,10 +136,6 @@ def _run_uv(arguments: Sequence[str], file: Path, settings: IndexSettings) -> No
     if result.returncode:
         reason = summarize_failure(result.stderr.decode(errors="replace").splitlines())
         raise ConfigurationError(f"Cannot resolve {file.name} together with ComputeMesh's requirements: {reason}")
-
-
-def _exists(location: str) -> bool:
-    return (path := get_local_path(location)) is None or path.exists()
 
 
 def _read_pins(text: str, python: str, directory: Path, wheels: dict[str, Path]) -> Iterator[Package]:

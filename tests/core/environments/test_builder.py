@@ -14,7 +14,7 @@ import pytest
 
 from computemesh.environments import installer, limits
 from computemesh.environments.builder import EnvironmentBuilder, EnvironmentBuildError, default_directory
-from computemesh.environments.cache import CacheEntry, select_evictions
+from computemesh.environments.cache import CacheEntry, EnvironmentRecord, read_record, select_evictions
 from computemesh.environments.capture import capture_environment
 from computemesh.environments.installer import summarize_failure
 from computemesh.environments.interpreters import find_interpreter
@@ -127,7 +127,6 @@ async def test_failed_build_is_not_cached(node):
     with pytest.raises(EnvironmentBuildError, match=r"alpha==1\.0.*no compiler found"):
         await node.prepare(pins("alpha"))
     await node.builder.wait_for_maintenance()
-    assert not node.builder.describe()
     assert not list(node.directory.glob("cache/*/*/environments/*")) + list(node.directory.rglob("staging-*"))
     node.publish("alpha")
     assert evaluate(await node.prepare(pins("alpha")), "alpha") == "1.0"
@@ -254,6 +253,10 @@ async def test_bytecode_is_compiled(node):
     assert await asyncio.to_thread(os.path.exists, evaluate(prepared, "alpha", "__cached__"))
 
 
+def list_environments(node):
+    return [read_record(path, EnvironmentRecord) for path in node.directory.glob("cache/*/*/environments/*")]
+
+
 async def test_cache_evicts_only_unused_environments(node):
     for name in ("alpha", "beta"):
         node.publish(name)
@@ -261,11 +264,11 @@ async def test_cache_evicts_only_unused_environments(node):
     kept = await node.prepare(pins("beta"), "two")
     node.builder.release("one")
     await node.builder.wait_for_maintenance()
-    assert {(item.clusters, item.size > 0) for item in node.builder.describe()} == {((), True), (("two",), True)}
+    assert [record.size > 0 for record in list_environments(node)] == [True, True]
     with dask.config.set({"computemesh.environments.cache-size": 0}):
         await node.prepare(pins("beta"), "two")
         await node.builder.wait_for_maintenance()
-    assert [item.spec for item in node.builder.describe()] == [pins("beta")]
+    assert [record.spec for record in list_environments(node)] == [pins("beta")]
     assert not list(node.directory.glob("cache/*/*/build")) + list(node.directory.glob("cache/*/trash/*"))
     assert evaluate(kept, "beta") == "1.0"
 
