@@ -15,6 +15,7 @@ import socket
 import tempfile
 from collections.abc import Callable, Iterator
 from dataclasses import asdict, dataclass, replace
+from functools import partial
 from pathlib import Path
 
 from tornado.httpserver import HTTPServer
@@ -24,6 +25,7 @@ from computemesh import config
 from computemesh.driver.api.base import MAX_BODY_SIZE
 from computemesh.driver.auth.ca import open_authority
 from computemesh.driver.auth.service import AuthConfig, LocalIdentity
+from computemesh.driver.clusters.router import raise_file_limit
 from computemesh.driver.clusters.router_process import run_router, stop_previous_router
 from computemesh.driver.clusters.sandboxes import SchedulerSandboxes
 from computemesh.driver.core import Driver, SchedulerConfig
@@ -43,6 +45,8 @@ from computemesh.utils.concurrency import LockHeldError, file_lock
 
 LISTEN_CONFIG_FILE = Path("driver", "listen.json")
 WILDCARD_HOSTS = ("", "0.0.0.0", "::")  # noqa: S104 - only compared
+IDLE_TIMEOUT = 60.0
+"""Seconds for a connection to send its next request. Anyone can open connections, and each uses a descriptor."""
 
 
 @dataclass(frozen=True)
@@ -149,10 +153,13 @@ async def serve(listen: ListenConfig, ready: Callable[[Driver], None], stop: asy
         driver = create_driver(listen, datetime.datetime.now(datetime.UTC))
         application = create_api_application(driver, dashboard)
         context = driver.identity.server_context(optional=True)  # browsers and new nodes have no client certificate
-        servers = [HTTPServer(application, ssl_options=context, max_body_size=MAX_BODY_SIZE, max_header_size=65536)]
+        create_server = partial(
+            HTTPServer, max_body_size=MAX_BODY_SIZE, max_header_size=65536, idle_connection_timeout=IDLE_TIMEOUT
+        )
+        servers = [create_server(application, ssl_options=context)]
         servers[0].add_sockets(api_sockets)
         if dashboard is not None:
-            servers.append(HTTPServer(create_dashboard_application(driver), ssl_options=dashboard.context()))
+            servers.append(create_server(create_dashboard_application(driver), ssl_options=dashboard.context()))
             servers[1].add_sockets(dashboard_sockets)
         sockets = driver.clusters.context.sockets
         router = asyncio.create_task(run_router(scheduler_sockets, sockets, router_file))
@@ -186,6 +193,7 @@ def run(listen: ListenConfig, ready: Callable[[Driver], None]) -> None:
 
     logging.getLogger("computemesh").addHandler(_create_log_handler(listen.home, "driver"))
     config.apply_log_level()
+    raise_file_limit()
     logging.getLogger("tornado").addHandler(_create_log_handler(listen.home, "http"))
     asyncio.run(main())
 

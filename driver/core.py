@@ -18,7 +18,7 @@ from computemesh.driver.allocation.service import AllocationService
 from computemesh.driver.auth.service import AuthConfig, AuthService
 from computemesh.driver.clusters.cluster import ClusterContext
 from computemesh.driver.clusters.sandboxes import SchedulerSandboxes
-from computemesh.driver.clusters.service import ClusterService
+from computemesh.driver.clusters.service import CHECK_INTERVAL, ClusterService
 from computemesh.driver.dashboard.feed import Feed
 from computemesh.driver.dashboard.topics import TopicBuilder
 from computemesh.driver.deploy.installer import InstallerService
@@ -126,13 +126,13 @@ class Driver:
         await self.clusters.restore()
         coroutines = (
             _repeat(HEALTH_CHECK_INTERVAL, self.nodes.check_health, self.libraries.sync),
-            self.clusters.run(),
+            _repeat(CHECK_INTERVAL, self.clusters.check),
             self.allocations.run(),
             _repeat(HEALTH_CHECK_INTERVAL, self._flush_usage),
             _repeat(HEALTH_CHECK_INTERVAL, self.policy.reload, self.events.snapshot_if_due),
             _repeat(MAINTENANCE_INTERVAL, self._prune_usage, self.events.compact, self.auth.renew_local_identities),
+            _repeat(HEALTH_CHECK_INTERVAL, self.wake_on_lan.run),  # This restarts the loop after an error.
             self.nodes.sites.poll_tags(),
-            self.wake_on_lan.run(),
         )
         self._tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
 

@@ -94,18 +94,22 @@ async def _run(listeners: list[int], directory: Path, orphan_timeout: float) -> 
     await asyncio.wait(servers, timeout=orphan_timeout)
 
 
-def _main() -> None:
+def raise_file_limit() -> None:
+    """Let this process open as many files as the system allows. The default is often 1,024."""
     import resource
 
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    with contextlib.suppress(ValueError, OSError):
+        resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
+
+
+def _main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("directory", type=Path, help="directory of the schedulers' sockets")
     parser.add_argument("orphan_timeout", type=float, help="seconds to continue after standard input has closed")
     parser.add_argument("listeners", type=int, nargs="+", help="descriptors of the listening sockets")
     args = parser.parse_args()
-    # Sockets that a scheduler has not received yet count toward this limit.
-    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
-    with contextlib.suppress(ValueError, OSError):
-        resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
+    raise_file_limit()  # Sockets that a scheduler has not received yet count toward this limit.
     asyncio.run(_run(args.listeners, args.directory, args.orphan_timeout))
 
 

@@ -179,16 +179,12 @@ class ClusterService:
         await asyncio.gather(*self._cleanups)
         await self.context.builder.close()
 
-    async def run(self) -> None:
-        """Renew certificates, stop idle clusters and enforce the schedulers' limits, until cancelled."""
-        idle_timeout = config.get_seconds("clusters.idle-timeout")
-        while True:
-            await asyncio.sleep(CHECK_INTERVAL)
-            try:
-                self._check_clusters(idle_timeout)
-                await self._enforce_limits()
-            except Exception:
-                logger.exception("A check of the clusters failed")
+    async def check(self) -> None:
+        """Enforce the schedulers' limits, renew certificates and stop idle clusters."""
+        try:
+            self._check_clusters(config.get_seconds("clusters.idle-timeout"))
+        finally:
+            await self._enforce_limits()
 
     def _check_clusters(self, idle_timeout: float) -> None:
         now = time.monotonic()

@@ -19,6 +19,7 @@ from computemesh.models.node import HarvestState, NodeInfo, TaskAllowlist
 from computemesh.protocol.agent import Heartbeat, Hello
 from computemesh.protocol.codec import to_builtins
 from computemesh.protocol.scheduler import DemandReport
+from computemesh.testing import async_wait_for
 
 MESH = Package("computemesh", __version__, f"computemesh-{__version__}-py3-none-any.whl", "0" * 64)
 PROJECT = Package("project", "1.0", "project-1.0-py3-none-any.whl", "1" * 64, fingerprint="ab")
@@ -179,11 +180,11 @@ async def test_cluster_is_closed_if_journal_fails(driver, monkeypatch):
 
 
 async def test_checks_continue_after_error(driver, monkeypatch):
-    monkeypatch.setattr("computemesh.driver.clusters.service.CHECK_INTERVAL", 0)
-    # Only the cancellation in the second check may end the loop.
-    monkeypatch.setattr(driver.clusters, "_enforce_limits", AsyncMock(side_effect=[OSError, asyncio.CancelledError]))
-    with pytest.raises(asyncio.CancelledError):
-        await driver.clusters.run()
+    monkeypatch.setattr("computemesh.driver.core.CHECK_INTERVAL", 0.01)
+    enforce_limits = AsyncMock(side_effect=OSError)
+    monkeypatch.setattr(driver.clusters, "_enforce_limits", enforce_limits)
+    await driver.start()
+    await async_wait_for(lambda: enforce_limits.await_count > 1)
 
 
 async def test_removed_node_is_forgotten(driver):
