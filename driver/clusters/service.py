@@ -52,7 +52,7 @@ class ClusterService:
         self._state = context.events.state
         self._clusters: dict[str, Cluster] = {}
         self._runs: dict[str, asyncio.Task[None]] = {}
-        self._cleanups: set[asyncio.Task[None]] = set()
+        self._cleanups: dict[asyncio.Task[None], Cluster] = {}
         self._stop_reasons: dict[str, tuple[str, str]] = {}
         """The user and the reason for each recently stopped cluster."""
         self._stopped_scheduler_starts = 0
@@ -141,8 +141,8 @@ class ClusterService:
             del self._stop_reasons[next(iter(self._stop_reasons))]
         self.context.changed.set()
         cleanup = asyncio.create_task(_clean_up(cluster, self._runs.pop(cluster.id)))
-        self._cleanups.add(cleanup)
-        cleanup.add_done_callback(self._cleanups.discard)
+        self._cleanups[cleanup] = cluster
+        cleanup.add_done_callback(self._cleanups.pop)
         # This comes last, so that the scheduler is stopped even if the journal cannot be written.
         with self.context.events.transaction():
             for node in cluster.allocations:
@@ -198,7 +198,8 @@ class ClusterService:
 
     async def _enforce_limits(self) -> None:
         limit = config.get_bytes("clusters.scheduler-memory")
-        processes = {cluster: process for cluster in self.list() if (process := cluster.supervisor.process)}
+        clusters = (*self.list(), *self._cleanups.values())  # A stopped scheduler has some seconds to exit.
+        processes = {cluster: process for cluster in clusters if (process := cluster.supervisor.process)}
         if not processes:
             return
         sandboxes = {process.state.pid: Path(process.state.work) for process in processes.values()}

@@ -193,3 +193,13 @@ async def test_removed_node_is_forgotten(driver):
     driver.agents.remove_from_mesh("desk")
     await driver.allocations.run_round()
     assert "desk" not in runtimes
+
+
+async def test_stopping_scheduler_has_memory_limit(driver, monkeypatch):
+    cluster, exited = await start(driver), asyncio.Event()
+    cluster.supervisor = Mock(close=exited.wait, **{"process.state": Mock(pid=7, work="/")})
+    monkeypatch.setattr("computemesh.driver.clusters.service.find_violations", lambda *_: {7: "too much memory"})
+    driver.clusters.stop(cluster, "test")
+    await driver.clusters.check()
+    exited.set()
+    cluster.supervisor.kill.assert_called_once()
