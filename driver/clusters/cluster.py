@@ -10,7 +10,7 @@ import shutil
 import ssl
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -354,7 +354,7 @@ class Cluster:
     def record_untrusted_event(self, kind: str, text: str, node: str, data: dict[str, object]) -> None:
         """Record an event from the scheduler or a worker, unless the cluster has caused too many or it is too large."""
         if len(text) + len(repr(data)) <= MAX_EVENT_SIZE and self._event_limiter.acquire("", time.monotonic()):
-            known_node = node if node in self._context.events.state.nodes else ""
+            known_node = node if node in self.visited_nodes and node in self._context.events.state.nodes else ""
             self.record_event(kind, text, known_node, **{**data, "actor": self.user})
 
     def _build_overlay(self, node: str, digest: str) -> NodeOverlay:
@@ -419,7 +419,7 @@ class Cluster:
         if isinstance(message, SchedulerStarted):
             self._handle_start(message)
         elif isinstance(message, DemandReport):
-            self.demand, self.used_at = limit_demand(message), time.monotonic()
+            self.demand, self.used_at = limit_demand(message, self._context.events.state.nodes), time.monotonic()
             self._context.changed.set()
         elif isinstance(message, SchedulerEvent):
             if kind := resolve_scheduler_kind(message.kind, message.data):
@@ -452,16 +452,23 @@ class Cluster:
         self.record_event("scheduler-died", text)
 
 
-def limit_demand(report: DemandReport) -> DemandReport:
-    """Return a scheduler's report with all counts in a range that is safe for arithmetic and for JSON."""
+def limit_demand(report: DemandReport, nodes: Collection[str]) -> DemandReport:
+    """Return a scheduler's report with only these nodes, and with counts that are safe for arithmetic and JSON."""
+
+    def select(names: Iterable[str]) -> tuple[str, ...]:
+        return tuple(dict.fromkeys(name for name in names if name in nodes))
 
     def limit(count: int) -> int:
         return min(max(0, count), MAX_COUNT)
 
     demand = tuple(
-        replace(group, tasks=limit(group.tasks), slots=limit(group.slots)) for group in report.demand[:MAX_GROUPS]
+        replace(group, tasks=limit(group.tasks), slots=limit(group.slots), nodes=group.nodes and select(group.nodes))
+        for group in report.demand[:MAX_GROUPS]
     )
-    return msgspec.structs.replace(report, demand=demand, clients=limit(report.clients))
+    busy = {node: limit(report.busy[node]) for node in select(report.busy)}
+    return msgspec.structs.replace(
+        report, demand=demand, busy=busy, data_nodes=select(report.data_nodes), clients=limit(report.clients)
+    )
 
 
 def _open_authority(cluster: str, file: Path) -> ClusterAuthority:

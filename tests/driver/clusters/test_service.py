@@ -138,7 +138,7 @@ async def test_huge_numbers_do_not_stop_allocation(driver):
     join(driver, "desk")
     join(driver, "liar", ram=10**400)
     cluster = await start(driver)
-    cluster.demand = limit_demand(DemandReport(demand=(Demand(10**3000, 10**3000), Demand(1)), clients=10**3000))
+    cluster.demand = limit_demand(DemandReport(demand=(Demand(10**3000, 10**3000), Demand(1)), clients=10**3000), ())
     report(driver, "desk", running(cluster, slots=10**400, running=10**400))
     await driver.allocations.run_round()
     assert json.loads(json.dumps(to_builtins(cluster.describe())))["slots"] == 1
@@ -203,3 +203,20 @@ async def test_stopping_scheduler_has_memory_limit(driver, monkeypatch):
     await driver.clusters.check()
     exited.set()
     cluster.supervisor.kill.assert_called_once()
+
+
+def test_report_names_only_known_nodes():
+    names = ("desk", "invented", "desk")
+    report = DemandReport(demand=(Demand(1, nodes=names), Demand(2)), busy=dict.fromkeys(names, 1), data_nodes=names)
+    assert limit_demand(report, {"desk"}) == DemandReport(
+        demand=(Demand(1, nodes=("desk",)), Demand(2)), busy={"desk": 1}, data_nodes=("desk",)
+    )
+
+
+async def test_event_names_only_own_nodes(driver):
+    join(driver, "desk")
+    join(driver, "private", task_allowlist=TaskAllowlist(users=("bob",)))
+    cluster = await start(driver)
+    for node in ("desk", "private"):
+        cluster.record_untrusted_event("certificate-rejected", "", node, {})
+    assert [record.node for record in driver.events.newest(2)] == ["desk", ""]
