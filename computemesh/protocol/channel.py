@@ -239,6 +239,8 @@ class AsyncChannel(_BaseChannel):
         super().__init__(accepts, peer, max_size)
         self._reader, self._writer = reader, writer
         self._handlers: set[asyncio.Task[None]] = set()
+        self._cost = 0.0
+        """CPU seconds that the peer's messages have used since the last pause."""
 
     async def request(self, message: Message, result_type: type[T], timeout: float | None = None) -> T:
         """Send a request and return its result.
@@ -252,7 +254,12 @@ class AsyncChannel(_BaseChannel):
         """
         with self._start_request(message) as future:
             async with asyncio.timeout(timeout):
-                return (await asyncio.wrap_future(future)).decode(result_type)
+                reply = await asyncio.wrap_future(future)
+        start = time.thread_time()
+        try:
+            return reply.decode(result_type)
+        finally:
+            self._cost += time.thread_time() - start
 
     async def serve(
         self, handler: Callable[[Any], object] = lambda message: None, once: bool = False, max_load: float = 1.0
@@ -263,7 +270,6 @@ class AsyncChannel(_BaseChannel):
         With `once`, close the channel after the first frame, valid or not. The handler must then be synchronous.
         `max_load` is the fraction of this thread's time that the peer's messages may use.
         """
-        pause = 0.0
         try:
             while chunk := await self._reader.read(_CHUNK_SIZE):
                 for count, line in enumerate(self._split_lines(chunk), 1):
@@ -272,10 +278,10 @@ class AsyncChannel(_BaseChannel):
                         self._dispatch(incoming, handler)
                     if once:
                         return
-                    pause += (time.thread_time() - start) * (1 / max_load - 1)
-                    if pause > _MIN_PAUSE:
+                    self._cost += time.thread_time() - start
+                    if (pause := self._cost * (1 / max_load - 1)) > _MIN_PAUSE:
+                        self._cost = 0.0
                         await asyncio.sleep(pause)
-                        pause = 0.0
                     elif count % _FRAMES_PER_YIELD == 0:
                         await asyncio.sleep(0)  # A flood must not block the event loop.
         except OSError:

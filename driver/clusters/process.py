@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import itertools
 import os
 import signal
 import subprocess
@@ -220,13 +219,15 @@ async def read_lines(pipe: IO[bytes] | None) -> AsyncIterator[str]:
         lambda: asyncio.StreamReaderProtocol(stream), pipe
     )
     with contextlib.closing(transport):
-        for count in itertools.count(1):
+        count = 0
+        while True:
             try:
                 line = await stream.readline()
             except ValueError:
                 line = await stream.read(65536)
             if not line:
                 return
-            yield line.decode(errors="replace").rstrip()
-            if count % LINES_PER_PAUSE == 0:
-                await asyncio.sleep(OUTPUT_PAUSE)
+            for part in line.decode(errors="replace").splitlines():  # A carriage return also ends a line.
+                yield part.rstrip()
+                if (count := count + 1) % LINES_PER_PAUSE == 0:
+                    await asyncio.sleep(OUTPUT_PAUSE)

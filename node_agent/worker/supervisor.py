@@ -35,6 +35,8 @@ logger = logging.getLogger(__name__)
 
 MAX_MESSAGE_SIZE = 2**20
 """Limit in bytes for a message from the worker, which runs user code."""
+MAX_LOAD = 0.1
+"""Fraction of the event loop's time that one worker's messages may use."""
 MAX_TEXT_LENGTH = 500
 MAX_TASK_COUNT = 100_000
 WORKER_EVENT_KINDS = frozenset({"certificate-rejected", "connection-rejected"})
@@ -324,7 +326,7 @@ class WorkerSupervisor:
         if self._exit_requested or self._stopping.is_set():
             self._kill_worker()  # the request arrived before there was a process
         stderr = cast(asyncio.StreamReader, process.stderr)
-        return asyncio.gather(self._channel.serve(self._handle_message), self._log_output(stderr))
+        return asyncio.gather(self._channel.serve(self._handle_message, max_load=MAX_LOAD), self._log_output(stderr))
 
     def _handle_message(self, message: messages.WorkerToAgent) -> None:
         match message:
