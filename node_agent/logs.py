@@ -9,10 +9,18 @@ import sys
 from pathlib import Path
 
 from computemesh import config
+from computemesh.utils.formatting import escape_control_characters
 
 MAX_BYTES = 5_000_000
 BACKUP_COUNT = 3
 _FORMAT = "%(asctime)s %(levelname)s %(message)s"
+
+
+class _EscapingFormatter(logging.Formatter):
+    """Messages quote workers and builds, which must neither forge lines nor control the owner's terminal."""
+
+    def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802
+        return escape_control_characters(super().formatMessage(record))
 
 
 def configure_agent_logging(directory: Path, on_stderr: bool) -> None:
@@ -25,7 +33,9 @@ def configure_agent_logging(directory: Path, on_stderr: bool) -> None:
     ]
     if on_stderr:
         handlers.append(logging.StreamHandler(sys.stderr))
-    logging.basicConfig(format=_FORMAT, level=logging.INFO, handlers=handlers, force=True)
+    for handler in handlers:
+        handler.setFormatter(_EscapingFormatter(_FORMAT))
+    logging.basicConfig(level=logging.INFO, handlers=handlers, force=True)
     config.apply_log_level()
 
 

@@ -75,3 +75,8 @@ def format_attempt(attempt: Mapping[str, Any]) -> tuple[str, ...]:
         f"{attempt['time_lost']:.1f} s" if attempt["outcome"] == "lost" else "-",
         format_outcome(attempt),
     )
+
+
+def escape_control_characters(line: str) -> str:
+    """Return untrusted text in a form that can neither forge lines nor control the terminal."""
+    return "".join(character if character.isprintable() else repr(character)[1:-1] for character in line)

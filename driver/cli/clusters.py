@@ -67,7 +67,7 @@ def logs(cluster: str | None, count: int, as_json: bool, home: Path | None) -> N
 
     CLUSTER is an ID, or the name of one of your clusters. It defaults to your only cluster.
     """
-    from computemesh.driver.cli.tables import escape_control_characters
+    from computemesh.utils.formatting import escape_control_characters
 
     client = connect_as_admin(home)
     lines = client.cluster_logs(_select_cluster(client.clusters(), connect(home).identity.name, cluster).id, count)

@@ -18,6 +18,7 @@ from computemesh.models.quota import DEFAULT_USER
 from computemesh.utils.formatting import (
     ATTEMPT_COLUMNS,
     SCORE_COMPONENTS,
+    escape_control_characters,
     format_attempt,
     format_count,
     format_recovery,
@@ -303,11 +304,6 @@ def show_audit(events: Sequence[Mapping[str, Any]]) -> None:
         )
         table.add_row(format_timestamp(event["time"]), *cells)
     _create_console().print(table)
-
-
-def escape_control_characters(line: str) -> str:
-    """Return untrusted text in a form that can neither forge lines nor control the terminal."""
-    return "".join(character if character.isprintable() else repr(character)[1:-1] for character in line)
 
 
 def show_tokens(tokens: Iterable[Mapping[str, Any]]) -> None:
