@@ -41,6 +41,8 @@ class AllocationStatus:
     """The current step of a build, or empty if no build is running."""
     error: str = ""
     """Why the requested environment could not be built, or the worker cannot start in it."""
+    occupied: int = 0
+    """The slots in which the worker may run tasks. This exceeds `slots` until surplus tasks have finished."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -198,7 +198,7 @@ class AllocationService:
             with self._events.transaction():
                 for cluster in clusters:
                     if self._clusters.find(cluster.id) is cluster:
-                        self._apply(cluster, assignment, offers)
+                        self._apply(cluster, assignment, offers, quotas.get(cluster.user).max_slots)
         nodes = self._get_nodes()
         with self._events.transaction():
             self._release_allocations({node.name: node for node in nodes})
@@ -241,7 +241,9 @@ class AllocationService:
             excluded=frozenset((*cluster.failed_nodes, *blocked)),
         )
 
-    def _apply(self, cluster: Cluster, assignment: Assignment, offers: Sequence[NodeOffer]) -> None:
+    def _apply(
+        self, cluster: Cluster, assignment: Assignment, offers: Sequence[NodeOffer], max_slots: int | None
+    ) -> None:
         now, granted = time.monotonic(), assignment.slots.get(cluster.id, {})
         in_use = {*assignment.needed.get(cluster.id, ()), *cluster.demand.data_nodes, *cluster.demand.busy}
         usable = [
@@ -250,6 +252,8 @@ class AllocationService:
             if (offer.users is None or cluster.user in offer.users) and not self._is_outside_pools(cluster, offer.name)
         ]
         blocked = cluster.get_blocked_nodes()
+        if max_slots is not None:
+            granted = self._limit_growth(cluster, granted, max_slots, {offer.name for offer in offers})
         for node in (offer.name for offer in usable):
             allocation = cluster.allocations.get(node)
             if allocation is not None and node in blocked:
@@ -263,6 +267,25 @@ class AllocationService:
                 self._end_allocation(cluster, node, "the cluster was scaled down")
         error = _explain_failure(cluster, usable)
         cluster.set_notice(AllocationNotice(waiting_reason=assignment.waiting.get(cluster.id, ""), error=error))
+
+    def _limit_growth(
+        self, cluster: Cluster, granted: Mapping[str, int], max_slots: int, offered: set[str]
+    ) -> dict[str, int]:
+        """Withhold added slots until the user's workers have released enough others to stay within the quota."""
+
+        def count_held(holder: Cluster, node: str) -> int:
+            allocation = holder.allocations.get(node)
+            # Tasks on a suspended or dead node must be able to restart elsewhere.
+            return max(allocation.slots, holder.get_status(node).occupied) if allocation and node in offered else 0
+
+        clusters = self._clusters.list(cluster.user)
+        room = max(0, max_slots - sum(count_held(own, node) for own in clusters for node in own.allocations))
+        limited = {}
+        for node, slots in granted.items():
+            held = count_held(cluster, node)
+            limited[node] = min(slots, held + room)
+            room -= max(0, limited[node] - held)
+        return limited
 
     def _release_allocations(self, nodes: Mapping[str, Node]) -> None:
         for cluster in self._clusters.list():
@@ -419,9 +442,10 @@ def _is_plausible(node: Node) -> bool:
     return False
 
 
-def _get_workers(statuses: Mapping[str, AllocationStatus]) -> dict[str, tuple[str, ...]]:
+def _get_workers(statuses: Mapping[str, AllocationStatus]) -> dict[str, tuple[object, ...]]:
     return {
-        cluster: (status.state, status.worker, status.environment, status.error) for cluster, status in statuses.items()
+        cluster: (status.state, status.worker, status.environment, status.error, status.occupied)
+        for cluster, status in statuses.items()
     }
 
 

@@ -87,6 +87,7 @@ class Allocation:
             environment=self._digest,
             progress=self._progress,
             error=(supervisor.start_error or self._build_error)[-MAX_ERROR_LENGTH:],
+            occupied=supervisor.occupied_slots,
         )
 
     async def run(self) -> None:

@@ -220,3 +220,20 @@ async def test_event_names_only_own_nodes(driver):
     for node in ("desk", "private"):
         cluster.record_untrusted_event("certificate-rejected", "", node, {})
     assert [record.node for record in driver.events.newest(2)] == ["desk", ""]
+
+
+async def test_occupied_slot_counts_toward_quota(driver):
+    async def get_slots(cluster, **statuses):
+        for node, status in statuses.items():
+            report(driver, node, status)
+        for _ in range(2):
+            await driver.allocations.run_round()
+        return {node: allocation.slots for node, allocation in cluster.allocations.items()}
+
+    driver.events.state.quotas["alice"] = {"max_slots": 1}
+    join(driver, "desk")
+    cluster = await start(driver)
+    join(driver, "rack")
+    cluster.demand = DemandReport(demand=(Demand(1, nodes=("rack",)),), data_nodes=("desk",), clients=1)
+    assert await get_slots(cluster, desk=running(cluster, occupied=1)) == {"desk": 0, "rack": 0}
+    assert await get_slots(cluster, desk=running(cluster, slots=0)) == {"desk": 0, "rack": 1}
