@@ -227,11 +227,11 @@ class PlotSocket(websocket.WebSocketHandler):
                 await self.write_message(message, binary=isinstance(message, bytes))
         self.close()
 
-    def on_message(self, message: str | bytes) -> None:
-        """Forward a message from the browser."""
+    async def on_message(self, message: str | bytes) -> None:
+        """Forward a message from the browser. Tornado reads the next one only after this returns."""
         if self._upstream is not None:
             with contextlib.suppress(websocket.WebSocketClosedError):
-                self._upstream.write_message(message, binary=isinstance(message, bytes))
+                await self._upstream.write_message(message, binary=isinstance(message, bytes))
 
     def on_close(self) -> None:
         """Close the upstream connection."""

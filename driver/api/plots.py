@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import ClassVar
+
 from computemesh.dashboard.bokeh_proxy import PlotServer, PlotSocket, PlotTickets, proxy_request
 from computemesh.driver.api.base import ApiHandler
 from computemesh.driver.api.tasks import SchedulerProxyHandler
@@ -14,6 +16,8 @@ from computemesh.security.certificates import Peer
 
 STARTUP_TIMEOUT = 60.0
 """Seconds for a scheduler to start its Bokeh server on first use."""
+MAX_OPEN_PLOTS = 32
+"""Limit for each user. A plot can buffer a few messages of up to 10 MB in the driver."""
 PLOTS_QUERY = Query("plots", Plots)
 
 DriverPlotTickets = PlotTickets[tuple[Peer, str]]
@@ -73,3 +77,17 @@ class DaskPlotSocket(PlotSocket, UserSocket, PlotHandler):
     """Streams the updates of a plot."""
 
     plots = PlotHandler.plots
+    _instances: ClassVar[set[DaskPlotSocket]] = set()
+
+    async def open(self, *args: str, **kwargs: str) -> None:
+        """Connect to the scheduler, unless the user has too many open plots."""
+        if sum(other.peer.name == self.peer.name for other in self._instances) >= MAX_OPEN_PLOTS:
+            self.reject(f"You have {MAX_OPEN_PLOTS} open plots. Close some dashboard tabs.")
+            return
+        self._instances.add(self)
+        await super().open(*args, **kwargs)
+
+    def on_close(self) -> None:
+        """Stop counting this plot."""
+        self._instances.discard(self)
+        super().on_close()
