@@ -64,6 +64,7 @@ class WheelUploadHandler(ApiHandler):
         """Verify and store the wheel."""
         if self._upload is None or self._error is not None:
             raise RequestRejectedError(f"The driver cannot store the wheel: {self._error}. Tell an administrator.", 507)
+        self.auth.authenticate(self.peer)  # The user may have been revoked during the upload.
         self._upload.commit()
         self.write_json({"sha256": sha256}, 201)
 
