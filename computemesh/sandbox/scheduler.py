@@ -64,7 +64,12 @@ class SchedulerSandbox(Sandbox):
     @property
     def confinement(self) -> Confinement:
         """The worker's confinement without terminals, GPUs, the host's shared memory or a writable /proc."""
+        import resource
+
         worker = super().confinement
+        # Linux counts the descriptors in transit on Unix sockets per user ID, against the sender's limit. A scheduler
+        # with the same limit as the router could keep it from passing connections to any cluster.
+        _, router_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
         namespaces = self.layer is Layer.BUBBLEWRAP
         return replace(
             worker,
@@ -72,6 +77,7 @@ class SchedulerSandbox(Sandbox):
             readable=(*worker.readable, "/proc"),
             writable=worker.writable if namespaces else (str(self.work / "home"), *self.writable),
             devices=_DEVICES,
+            open_files=min(worker.open_files, router_limit // 2) if router_limit > 0 else worker.open_files,
             strict=True,  # Also apply `seccomp.deny_host_access`.
             namespaces=namespaces,
             installs=self.installs,

@@ -13,6 +13,7 @@ import re
 import socket
 import ssl
 import sys
+from collections import Counter
 from pathlib import Path
 
 CLUSTER_ID_PATTERN = re.compile(r"[a-z0-9][a-z0-9-]{0,62}")
@@ -20,6 +21,8 @@ HANDSHAKE_TIMEOUT = 10.0
 """Seconds for a client to send its ClientHello."""
 MAX_HELLO_SIZE = 2**14 + 5
 """Bytes in the largest TLS record."""
+MAX_UNREAD = 1024
+"""Connections that a scheduler has not received yet. Linux limits their total for all clusters (unix(7))."""
 RETRY_INTERVAL = 0.02
 
 
@@ -57,8 +60,15 @@ async def _wait_until_readable(fd: int) -> None:
         loop.remove_reader(fd)
 
 
-async def _route(connection: socket.socket, directory: Path) -> None:
-    """Pass `connection` to its scheduler. Close it if there is none."""
+def _has_unread_data(carrier: socket.socket) -> bool:
+    import fcntl
+    import termios
+
+    return sys.platform == "linux" and any(fcntl.ioctl(carrier, termios.TIOCOUTQ, bytes(4)))
+
+
+async def _route(connection: socket.socket, directory: Path, unread: Counter[str]) -> None:
+    """Pass `connection` to its scheduler. Close it if there is none. `unread` counts the connections in transit."""
     with connection, contextlib.suppress(OSError):
         async with asyncio.timeout(HANDSHAKE_TIMEOUT):
             await _wait_until_readable(connection.fileno())
@@ -66,17 +76,26 @@ async def _route(connection: socket.socket, directory: Path) -> None:
                 if (name := parse_server_name(data)) is not None:
                     break
                 await asyncio.sleep(RETRY_INTERVAL)  # the socket stays readable, because the data was not consumed
-        if data and name and CLUSTER_ID_PATTERN.fullmatch(name):
+        if data and name and CLUSTER_ID_PATTERN.fullmatch(name) and unread[name] < MAX_UNREAD:
             with socket.socket(socket.AF_UNIX) as scheduler:
                 # A scheduler that accepts no connections must not block the other clusters.
                 scheduler.setblocking(False)
                 scheduler.connect(str(get_connections_socket(directory, name)))
                 socket.send_fds(scheduler, [b"c"], [connection.fileno()])
+                connection.close()
+                unread[name] += 1
+                try:
+                    delay = RETRY_INTERVAL
+                    while _has_unread_data(scheduler):  # noqa: ASYNC110 - the kernel has no event for this
+                        await asyncio.sleep(delay := min(2 * delay, HANDSHAKE_TIMEOUT))
+                finally:
+                    unread -= Counter([name])  # This also removes a count of zero.
 
 
 async def serve(listener: socket.socket, directory: Path) -> None:
     """Route the connections of a listening socket until cancelled."""
     listener.setblocking(False)
+    unread = Counter[str]()
     async with asyncio.TaskGroup() as routes:
         while True:
             try:
@@ -84,7 +103,7 @@ async def serve(listener: socket.socket, directory: Path) -> None:
             except OSError:  # for example, too many open files
                 await asyncio.sleep(RETRY_INTERVAL)
             else:
-                routes.create_task(_route(connection, directory))
+                routes.create_task(_route(connection, directory, unread))
 
 
 async def _run(listeners: list[int], directory: Path, orphan_timeout: float) -> None:

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import socket
 import ssl
+import sys
 from unittest.mock import AsyncMock
 
 import pytest
@@ -64,6 +65,23 @@ async def test_unknown_name_is_closed(address, tmp_path, name):
         client.setblocking(False)
         with contextlib.suppress(ConnectionResetError):
             assert await asyncio.get_running_loop().sock_recv(client, 1) == b""
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="Only Linux limits the descriptors in transit.")
+async def test_unread_connections_are_limited(address, tmp_path, monkeypatch):
+    monkeypatch.setattr("computemesh.driver.clusters.router.MAX_UNREAD", 1)
+    loop = asyncio.get_running_loop()
+    with (
+        bind_unix_socket(get_connections_socket(tmp_path, "alice-1").name) as scheduler,
+        socket.create_connection(address) as first,
+        socket.create_connection(address) as second,
+    ):
+        first.sendall(client_hello("alice-1"))
+        with (await loop.sock_accept(scheduler))[0]:
+            second.sendall(client_hello("alice-1"))
+            second.setblocking(False)
+            with contextlib.suppress(ConnectionResetError):
+                assert await asyncio.wait_for(loop.sock_recv(second, 1), 30) == b""
 
 
 async def test_failed_start_is_retried(tmp_path, monkeypatch):
