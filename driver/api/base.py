@@ -109,6 +109,8 @@ class ApiHandler(JsonHandler):
             raise RequestRejectedError(
                 f"This requires the {required} role, but your role is {self.peer.role}. Ask an administrator.", 403
             )
+        if self.request.method != "GET":
+            self.auth.check_change_rate(self.peer)
 
     @property
     def remote_ip(self) -> str:

@@ -19,7 +19,7 @@ from computemesh.driver.auth.sessions import SessionStore
 from computemesh.driver.auth.tokens import RateLimiter, generate_token
 from computemesh.driver.state.caller import Caller, get_caller, set_caller
 from computemesh.driver.state.event_log import EventLog
-from computemesh.driver.state.model import LOCAL_ADMIN, RESERVED_NAMES, Session, Token
+from computemesh.driver.state.model import LOCAL_ADMIN, RESERVED_NAMES, JournalRecord, Session, Token
 from computemesh.exceptions import AuthenticationError, RequestRejectedError
 from computemesh.net.api_client import local_versions
 from computemesh.protocol.codec import from_builtins, to_builtins
@@ -27,6 +27,10 @@ from computemesh.security.certificates import Peer, Role, create_csr, generate_k
 from computemesh.security.credentials import NAME_PATTERN, NAME_RULE
 
 LOGIN_HINT = "open the link from `mesh ui --link`, or use a token from your administrator"
+
+CHANGES_PER_MINUTE, CHANGE_BURST_MINUTES = 30, 20
+CHANGE_SIZE = 10_000
+"""Characters in a journal record that count as one change."""
 
 
 @dataclass(frozen=True)
@@ -61,6 +65,8 @@ class AuthService:
         self._transaction = events.transaction
         self._clock = clock
         self._rate_limiter = RateLimiter(settings.enrollments_per_minute)
+        self._change_limiter = RateLimiter(CHANGES_PER_MINUTE, CHANGE_BURST_MINUTES)
+        events.subscribe(self._count_change)
         self._versions = local_versions()
         self.sessions = SessionStore(
             self._verify_session_peer, LOGIN_HINT, load=lambda: self._state.sessions, save=self._save_session
@@ -76,6 +82,18 @@ class AuthService:
         if issued.expires < self._clock():
             raise _certificate_error(peer, "has expired")
         return peer
+
+    def check_change_rate(self, peer: Peer) -> None:
+        """Reject a request that could change something if `peer` has written too much to the journal."""
+        if peer.role is not Role.ADMIN and self._change_limiter.get_remaining(peer.name, time.monotonic()) < 1:
+            raise RequestRejectedError(
+                f"{peer.name} has made more than {CHANGES_PER_MINUTE} changes per minute. Try again in a minute.", 429
+            )
+
+    def _count_change(self, record: JournalRecord) -> None:
+        if record.actor and record.source:  # Only the records of a request have both.
+            cost = max(1.0, len(repr(record.data)) / CHANGE_SIZE)
+            self._change_limiter.charge(record.actor, time.monotonic(), cost)
 
     def check_not_revoked(self, peer: Peer | None) -> Peer:
         """Return `peer` if it may keep an authenticated connection open. Raise `AuthenticationError` otherwise.

@@ -56,19 +56,29 @@ def _in_networks(address: str, networks: Iterable[str]) -> bool:
 
 
 class RateLimiter:
-    """A token bucket per caller that allows `per_minute` requests per minute, also in one burst."""
+    """A token bucket per caller that allows `per_minute` requests per minute, and bursts of `minutes` times that."""
 
-    def __init__(self, per_minute: int) -> None:
-        self._capacity = float(per_minute)
+    def __init__(self, per_minute: int, minutes: int = 1) -> None:
+        self._rate, self._capacity = per_minute / 60, float(per_minute * minutes)
         self._buckets: dict[str, tuple[float, float]] = {}
 
     def acquire(self, caller: str, now: float) -> bool:
         """Count a request at `now` (monotonic seconds) and return whether it is allowed."""
-        remaining, updated = self._buckets.get(caller, (self._capacity, now))
-        remaining = min(self._capacity, remaining + (now - updated) * self._capacity / 60)
-        allowed = remaining >= 1
-        self._buckets[caller] = (remaining - 1 if allowed else remaining, now)
-        if len(self._buckets) > 10_000:
-            # Bound the memory use. A bucket is full after one idle minute, which is equivalent to having none.
-            self._buckets = {key: bucket for key, bucket in self._buckets.items() if now - bucket[1] < 60}
+        allowed = self.get_remaining(caller, now) >= 1
+        if allowed:
+            self.charge(caller, now, 1)
         return allowed
+
+    def get_remaining(self, caller: str, now: float) -> float:
+        """Return the number of requests that `caller` may make now."""
+        remaining, updated = self._buckets.get(caller, (self._capacity, now))
+        return min(self._capacity, remaining + (now - updated) * self._rate)
+
+    def charge(self, caller: str, now: float, cost: float) -> None:
+        """Count `cost` requests, even if they exceed the limit."""
+        self._buckets[caller] = (self.get_remaining(caller, now) - cost, now)
+        if len(self._buckets) > 10_000:
+            # Bound the memory use. A full bucket is equivalent to having none.
+            self._buckets = {
+                key: bucket for key, bucket in self._buckets.items() if self.get_remaining(key, now) < self._capacity
+            }

@@ -23,6 +23,8 @@ from computemesh.security.credentials import write_private
 
 MAX_RECORDS = 100_000
 """Number of records retained as event history from before the latest snapshot."""
+MAX_QUERY_DATA = 16 * 2**20
+"""Characters. A record can describe an environment with thousands of packages."""
 
 _RECORD_FIELDS = tuple(field.name for field in fields(JournalRecord))
 _SELECT_RECORDS = sa.select(*(schema.records.c[name] for name in _RECORD_FIELDS), schema.records.c.checksum)
@@ -148,7 +150,10 @@ class Journal:
             self._write_head(self._head)
 
     def newest(self, count: int, selection: RecordFilter) -> list[JournalRecord]:
-        """Return the newest `count` records that match `selection`, oldest first."""
+        """Return the newest `count` records that match `selection`, oldest first.
+
+        Beyond `MAX_QUERY_DATA`, the lists and mappings in the data of older records are replaced with None.
+        """
         columns = schema.records.c
         query = _SELECT_RECORDS.order_by(columns.sequence.desc()).limit(count)
         for name in ("node", "actor", "kind"):
@@ -159,7 +164,13 @@ class Journal:
         if selection.before:
             query = query.where(columns.sequence < selection.before)
         with self.store.read() as connection:
-            return [_decode(row) for row in connection.execute(query).mappings()][::-1]
+            records, size = [], 0
+            for row in connection.execute(query).mappings():
+                records.append(record := _decode(row))
+                if (size := size + len(row["data"])) > MAX_QUERY_DATA:
+                    for key in [key for key, value in record.data.items() if isinstance(value, dict | list)]:
+                        record.data[key] = None
+            return records[::-1]
 
     def snapshot_due(self) -> bool:
         """Return whether a tenth of `max_records` was written since the last snapshot."""
@@ -178,12 +189,26 @@ class Journal:
         self._snapshot_sequence = sequence
         # Separate limits, so that a flood of reports from nodes or schedulers cannot displace the audit records.
         columns = schema.records.c
-        for selection in (columns.kind.in_(REPORTED_KINDS), columns.kind.not_in(REPORTED_KINDS)):
-            newest = sa.select(columns.sequence).where(selection, columns.sequence <= sequence)
-            with self.store.read() as connection:
-                last = connection.scalar(newest.order_by(columns.sequence.desc()).offset(self._max_records).limit(1))
-            if last is not None:
-                self.store.delete(schema.records, selection, columns.sequence <= last)
+        for kinds in (columns.kind.in_(REPORTED_KINDS), columns.kind.not_in(REPORTED_KINDS)):
+            self._trim(kinds & (columns.sequence <= sequence))
+
+    def _trim(self, selection: sa.ColumnElement[bool]) -> None:
+        """Delete the oldest records of the most active actors, so that no actor can displace another's history."""
+        columns = schema.records.c
+        with self.store.read() as connection:
+            query = sa.select(columns.actor, sa.func.count()).where(selection).group_by(columns.actor)
+            counts = sorted((count, actor) for actor, count in connection.execute(query))
+        room = self._max_records
+        for number, (count, actor) in enumerate(counts):
+            kept = min(count, room // (len(counts) - number))
+            room -= kept
+            if kept < count:
+                own = selection & (columns.actor == actor)
+                newest = sa.select(columns.sequence).where(own).order_by(columns.sequence.desc())
+                with self.store.read() as connection:
+                    last = connection.scalar(newest.offset(kept).limit(1))
+                if last is not None:
+                    self.store.delete(schema.records, own, columns.sequence <= last)
 
     def prune(self, before: float) -> None:
         """Delete the records that the snapshot covers and that are older than `before` (seconds since the epoch)."""

@@ -12,12 +12,13 @@ from tornado.netutil import bind_sockets
 
 from computemesh.cli import mesh
 from computemesh.driver.app import ListenConfig, create_driver
+from computemesh.driver.auth.tokens import RateLimiter
 from computemesh.driver.cli import audit
 from computemesh.driver.cli.connection import connect
 from computemesh.driver.routes import create_api_application
 from computemesh.exceptions import RequestRejectedError
 from computemesh.models.node import NodeInfo, Sample
-from computemesh.net.api_client import enroll
+from computemesh.net.api_client import enroll, renew
 from computemesh.protocol.agent import Heartbeat
 
 
@@ -108,3 +109,15 @@ async def test_users_see_only_own_usage(driver, tmp_path):
     driver.agents.handle_message("desk", Heartbeat(sequence=1, samples=(sample,)))
     [node] = await run_json(tmp_path / "alice", "nodes")
     assert "user_cpu" not in node["sample"]
+
+
+async def test_changes_are_rate_limited(driver, tmp_path):
+    driver.auth._change_limiter = RateLimiter(1, minutes=2)
+    alice = connect(tmp_path / "alice")
+    for _ in range(2):
+        await asyncio.to_thread(renew, alice.identity)
+    with pytest.raises(RequestRejectedError, match="changes per minute"):
+        await asyncio.to_thread(renew, alice.identity)
+    assert await asyncio.to_thread(alice.get, "/v1/events")
+    for _ in range(3):
+        await asyncio.to_thread(renew, connect(tmp_path).identity)

@@ -91,6 +91,22 @@ def test_flood_keeps_audit_records(journal):
     assert [record.kind for record in read_all(journal)] == ["node-cordoned", *100 * ["tasks-lost"]]
 
 
+def test_flood_keeps_records_of_other_actors(journal):
+    append(journal, "node-cordoned", "a", actor="ann")
+    for _ in range(300):
+        append(journal, "node-cordoned", "a", actor="bob")
+    journal.save_snapshot(journal.last_sequence, ClusterState().snapshot())
+    assert [record.sequence for record in read_all(journal)] == [1, *range(203, 302)]
+
+
+def test_query_size_is_limited(journal, monkeypatch):
+    monkeypatch.setattr("computemesh.driver.state.journal.MAX_QUERY_DATA", 150)
+    data = {"user": "ann", "record": {"name": "x" * 100}}
+    for _ in range(2):
+        append(journal, "cluster-failed", data=data)
+    assert [record.data for record in read_all(journal)] == [{"user": "ann", "record": None}, data]
+
+
 def test_prune_requires_snapshot(journal):
     state = ClusterState()
     for index in range(10):
