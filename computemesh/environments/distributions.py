@@ -29,6 +29,8 @@ from computemesh.environments.compatibility import normalize_name
 FINGERPRINT_FILE = "computemesh_fingerprint"
 """A metadata file that preserves the fingerprint of an editable project in its wheel."""
 SYSTEM_INSTALLERS = frozenset({"conda", "debian", "deb", "dpkg", "rpm", "brew"})
+SEED_PACKAGES = frozenset({"pip", "setuptools", "wheel"})
+"""Debian, Fedora and others put patched builds of these into each new virtual environment."""
 _PYTHON_RECORD = re.compile(r"^(?!\.\./)([^,\n]+\.py),(sha256=[\w-]+)", re.MULTILINE)
 
 
@@ -52,7 +54,10 @@ def compute_checksum(read: Callable[[str], str]) -> str:
 
     See `computemesh.environments.compatibility.checksums_match` for the format.
     """
-    summary = _find_field(read("METADATA") or read("PKG-INFO"), "Summary")
+    metadata = read("METADATA") or read("PKG-INFO")
+    if _find_field(metadata, "Name").lower() in SEED_PACKAGES:
+        return ""
+    summary = _find_field(metadata, "Summary")
     parts = [hash_values("" if summary == "UNKNOWN" else summary)]
     tags = _parse_tags(read("WHEEL"))
     # Distributors patch the code, and a local build (a plain "linux" tag) can generate it.

@@ -106,16 +106,19 @@ def verify_packages(site: Path, packages: Iterable[Package]) -> None:
     A build script can add any number of metadata directories, so only one is read for each package.
     """
     checksums = {package.name: package for package in packages if package.checksum}
+    different = []
     for entry in site.iterdir():
         name = normalize_name(entry.name.partition("-")[0])
         if name in checksums and entry.suffix == ".dist-info" and files.is_directory(entry):
             package = checksums.pop(name)
             checksum = compute_checksum(partial(_read_metadata, entry))
             if not checksums_match(checksum, package.checksum):
-                raise EnvironmentBuildError(
-                    f"The package index has a different {package.name} {package.version} than the notebook. If it is "
-                    f"a private or modified package, add {package.name} to computemesh.environments.upload."
-                )
+                different.append(f"{package.name} {package.version}")
+    if different:
+        raise EnvironmentBuildError(
+            f"The package index has a different {', '.join(sorted(different))} than the notebook. List private and "
+            "modified packages in computemesh.environments.upload, in the notebook's Dask configuration."
+        )
 
 
 def _read_metadata(directory: Path, name: str) -> str:

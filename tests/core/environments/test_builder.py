@@ -201,6 +201,13 @@ async def test_public_package_does_not_replace_private_one(notebook, node, diffe
         assert evaluate(await node.prepare(notebook.capture()), "alpha") == "1.0"
 
 
+@pytest.mark.parametrize("name", ["pip", "setuptools"])
+async def test_patched_seed_package_is_accepted(notebook, node, name):
+    notebook.add(name)
+    node.publish(name, contents={f"{name}.py": "VERSION = 'from the index'"})
+    assert evaluate(await node.prepare(notebook.capture()), name) == "from the index"
+
+
 async def test_captured_index_package_is_accepted(notebook, node):
     notebook.install(node.publish("alpha"))
     assert evaluate(await node.prepare(notebook.capture()), "alpha") == "1.0"
