@@ -73,8 +73,14 @@ def resolve_environment(file: Path, python: str = "") -> CapturedEnvironment:
         # uv prefers the versions in an existing output file.
         installed = [f"{package.name}=={package.version}\n" for package in captured.spec.packages if not package.wheel]
         output.write_text("".join(installed), "utf-8")
-        options = ["--universal", "--python-version", python, "--no-header", "--no-annotate", "-o", str(output)]
-        _run_uv(["pip", "compile", str(source), str(extra), *options], file, settings)
+        options = ["--python-version", python, "--no-header", "--no-annotate", "-o", str(output)]
+        command = ["pip", "compile", str(source), str(extra), *options]
+        try:
+            _run_uv([*command, "--universal"], file, settings)
+        except ConfigurationError:
+            # A universal resolution must also suit all later Python versions. Resolve only for this one and for this
+            # platform. A node with another platform adds the packages that it needs.
+            _run_uv(command, file, settings)
         packages = [own, *_read_pins(output.read_text("utf-8"), python, file.absolute().parent, wheels)]
     spec = EnvironmentSpec(python, tuple(sorted(packages, key=lambda package: package.name)), get_platform())
     validate_environment(spec)

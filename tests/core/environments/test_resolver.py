@@ -126,3 +126,7 @@ def test_unusable_input(resolve, tmp_path, name, text, python, message):
         pytest.raises(ConfigurationError, match=message),
     ):
         resolve(text, name, python)
+
+
+def test_conflict_on_later_python_is_ignored(resolve):
+    assert "dask==2.0" in pins(resolve("dask==2.0\ndask==3.0 ; python_version > '3.11'\n", python="3.11"))
