@@ -106,7 +106,9 @@ class FairShare:
 
         def enqueue(name: str) -> None:
             if waiting := [cluster for cluster, groups in queues[name].items() if groups]:
-                group = queues[name][min(waiting, key=lambda cluster: (-cluster.priority, cluster.slots))][-1]
+                group = queues[name][
+                    min(waiting, key=lambda cluster: (-cluster.priority, cluster.slots, cluster.usage))
+                ][-1]
                 heapq.heappush(heap, (self._get_rank(group, 1, group.size[2] > 0), name, group))
 
         for name in queues:
@@ -131,10 +133,7 @@ class FairShare:
         overlap, which are the slots that cannot be divided.
         """
         user = group.cluster.user
-        usage = user.usage
-        if holder:
-            usage = max(0.0, usage * (1 - HYSTERESIS_FRACTION) - HYSTERESIS_SLOT_SECONDS)
-        usage /= user.quota.weight
+        usage = (_discount(user.usage) if holder else user.usage) / user.quota.weight
         low, high = self._ledger.get_share(group, task - 1, gpus), self._ledger.get_share(group, task, gpus)
         # The margin separates adjacent intervals. Rounding makes equal shares compare equal for any weights.
         margin = (high - low) / 1000
@@ -301,7 +300,8 @@ class FairShare:
         if taker is holder:
             outranks = taker.groups.index(group) < taker.groups.index(victim)
         else:
-            outranks = taker.slots + (tasks - 1) * group.size[0] < holder.slots - lost * victim.size[0]
+            lead = holder.slots - lost * victim.size[0] - (taker.slots + (tasks - 1) * group.size[0])
+            outranks = lead > 0 or (lead == 0 and taker.usage < _discount(holder.usage))
         return outranks and not self._exceeds_memory_share(group, tasks, victim)
 
     def _exceeds_memory_share(self, group: Group, tasks: int, victim: Group) -> bool:
@@ -409,6 +409,11 @@ class FairShare:
         return not exchanged or user.share <= share
 
 
+def _discount(usage: float) -> float:
+    """Return the usage with which the holder of a contested slot competes."""
+    return max(0.0, usage * (1 - HYSTERESIS_FRACTION) - HYSTERESIS_SLOT_SECONDS)
+
+
 def _compute_level(users: list[User], slots: int) -> float:
     """Return the slots per weight at which max-min fair shares of the users' demand fill the mesh."""
     demands = []
@@ -429,7 +434,7 @@ def _iterate_grants(user: User) -> Iterator[Group]:
     """Yield a user's groups that have a grant, starting with the one to give up first."""
     clusters = user.clusters
     if len(clusters) > 1:
-        clusters = sorted(clusters, key=lambda cluster: (cluster.priority, -cluster.slots))
+        clusters = sorted(clusters, key=lambda cluster: (cluster.priority, -cluster.slots, -cluster.usage))
     for cluster in clusters:
         for group in reversed(cluster.groups):
             if group.placed:

@@ -73,6 +73,8 @@ class Cluster:
     held: dict[int, int]
     """The slots before this round by node, starting with the workers that are most worth keeping."""
     busy: dict[int, int]
+    usage: float
+    """Recent slot-seconds."""
     groups: list[Group] = field(default_factory=list)
     """Starting with the group that is hardest to place."""
     granted: dict[int, int] = field(default_factory=dict)
@@ -247,7 +249,13 @@ class Ledger:
             if node is not None and allowed & index.bits[node]:
                 held[node] = clamp(slots)
                 busy[node] = clamp(claim.busy.get(name, 0), held[node])
-        kept = sorted(held, key=lambda node: (-busy[node], -held[node], node))[:maximum]
+
+        def rank(node: int) -> tuple[int, ...]:
+            # A retiring worker can copy its results only to one that has started.
+            name = index.offers[node].name
+            return name not in claim.running, -busy[node], name not in claim.data_nodes, -held[node], node
+
+        kept = sorted(held, key=rank)[:maximum]
         cluster = Cluster(
             claim.id,
             user,
@@ -257,6 +265,7 @@ class Ledger:
             allowed=allowed,
             held={node: held[node] for node in kept},
             busy=busy,
+            usage=claim.usage,
         )
         user.clusters.append(cluster)
         self._create_groups(cluster, claim)

@@ -30,7 +30,7 @@ class NodeOffer:
 
 @dataclass(frozen=True, slots=True)
 class ClusterClaim:
-    """A cluster's demand and its current allocations. `options`, `demand` and `busy` are untrusted."""
+    """A cluster's demand and its current allocations. `options`, `demand`, `busy` and `data_nodes` are untrusted."""
 
     id: str
     user: str
@@ -44,6 +44,12 @@ class ClusterClaim:
     """The slots that run a task, by node."""
     excluded: frozenset[str] = frozenset()
     """Nodes that the cluster cannot use."""
+    usage: float = 0.0
+    """Recent slot-seconds. They decide which of a user's clusters gets a slot that cannot be divided."""
+    running: frozenset[str] = frozenset()
+    """The nodes whose worker has started."""
+    data_nodes: frozenset[str] = frozenset()
+    """The nodes whose worker holds results."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -211,12 +211,14 @@ class AllocationService:
         decay = 0.5 ** (elapsed / USAGE_HALF_LIFE)
         self._usage = {user: usage * decay for user, usage in self._usage.items() if usage > 1e-3}
         for cluster in self._clusters.list():
+            cluster.usage *= decay
             if cluster.demand.demand:
                 # A grant that waits for another user's task is not usage. Otherwise it would return to that user
                 # before the grace period ends.
                 statuses = map(cluster.get_status, cluster.allocations)
                 slots = sum(max(status.slots, status.running) for status in statuses)
                 self._usage[cluster.user] = self._usage.get(cluster.user, 0.0) + slots * elapsed
+                cluster.usage += slots * elapsed
 
     def _build_claim(self, cluster: Cluster, offered: set[str]) -> ClusterClaim:
         now, report = time.monotonic(), cluster.demand
@@ -239,6 +241,9 @@ class AllocationService:
             },
             busy=report.busy,
             excluded=frozenset((*cluster.failed_nodes, *blocked)),
+            usage=cluster.usage,
+            running=frozenset(node for node in cluster.allocations if cluster.get_status(node).worker),
+            data_nodes=frozenset(report.data_nodes),
         )
 
     def _apply(

@@ -141,6 +141,8 @@ class Cluster:
         )
         self.failed_nodes: dict[str, NodeFailure] = {}
         self.demand = DemandReport()
+        self.usage = 0.0
+        """Decayed slot-seconds."""
         self.notice = AllocationNotice()
         self.scheduler_starts = 0
         self.requested_at = time.monotonic()

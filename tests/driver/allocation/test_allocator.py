@@ -197,6 +197,23 @@ def test_maximum_keeps_busy_worker():
     assert "maximum is 1 worker" in result.waiting["ann"]
 
 
+@pytest.mark.parametrize("state", [{"running": {"n1"}}, {"running": {"n0", "n1"}, "data_nodes": {"n1"}}])
+def test_maximum_keeps_worker_with_results(state):
+    cluster = replace(claim("ann", held={"n0": 4, "n1": 4}, minimum=1, maximum=1), **state)
+    assert list(run(mesh(2), cluster).slots["ann"]) == ["n1"]
+
+
+@pytest.mark.parametrize(("usage", "winner"), [(0.5, "bob-1"), (10.0, "bob-2")])
+@pytest.mark.parametrize("excluded", [(), ("n1",)])
+def test_own_clusters_take_turns(usage, winner, excluded):
+    ann, first = (
+        claim("ann", MANY, held={"n0": 1}, busy={"n0": 1}),
+        claim("bob-1", MANY, held={"n1": 1}, busy={"n1": 1}),
+    )
+    result = run(mesh(2, slots=1), ann, replace(first, usage=usage), claim("bob-2", Demand(1), excluded=excluded))
+    assert totals(result) == {"ann": 1, "bob-1": 0, "bob-2": 0, winner: 1}
+
+
 def test_idle_cluster_keeps_warm_workers():
     result = run(mesh(4), claim("ann", held={"n1": 4, "n2": 4, "n3": 4}, warm=2), claim("bob", minimum=2))
     assert result.slots == {"ann": {"n1": 4, "n2": 4, "n3": 4}, "bob": {"n0": 4, "n1": 0}}
