@@ -19,6 +19,7 @@ from cryptography import x509
 from computemesh.environments.capture import CapturedEnvironment, capture_environment, upload_wheels
 from computemesh.environments.compatibility import merge_environments
 from computemesh.exceptions import (
+    AuthenticationError,
     ClusterStartError,
     ComputeMeshError,
     DriverError,
@@ -250,6 +251,8 @@ class ClusterSession:
         try:
             DriverClient(self.identity, timeout=STATUS_TIMEOUT, rediscover=False).cluster(cluster)
         except (DriverError, OSError) as error:
+            if isinstance(error, AuthenticationError) and "was revoked" in str(error):
+                return f"Cluster {cluster} was stopped, because your credentials were revoked."
             if isinstance(error, RequestRejectedError) and error.status == 404:
                 stopped = f"Cluster {cluster} was stopped"  # A restarted driver no longer knows the reason.
                 return str(error) if str(error).startswith(stopped) else f"{stopped}."

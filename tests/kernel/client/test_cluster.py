@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 import computemesh as mesh
-from computemesh.exceptions import ClusterStartError, ConfigurationError
+from computemesh.exceptions import AuthenticationError, ClusterStartError, ConfigurationError
 from computemesh.kernel.client.session import ClusterSession, find_outdated_nodes
 from computemesh.kernel.display.cluster import StatusLine, describe_wait, format_cluster_html
 from computemesh.kernel.display.reports import row_from_driver
@@ -64,6 +64,12 @@ def test_failure_of_other_kernel_is_retried(monkeypatch):
 def test_cleared_error_is_not_a_success(monkeypatch):
     with pytest.raises(ClusterStartError, match="no wheel"):
         wait_for_packages(monkeypatch, CANCELLED, REJECTED, REJECTED)
+
+
+def test_revocation_explains_stop(monkeypatch):
+    driver = Mock(**{"cluster.side_effect": AuthenticationError("The certificate of ann was revoked.")})
+    monkeypatch.setattr("computemesh.kernel.client.session.DriverClient", lambda *_, **__: driver)
+    assert "credentials were revoked" in ClusterSession.explain_stop(Mock(), "c")
 
 
 def test_wait_description():
