@@ -42,7 +42,7 @@ def harness(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MeshHarness]:
 @pytest.fixture(scope="module")
 def python(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The interpreter of Alice's notebook."""
-    packages = capture_subset("computemesh", "numpy", "pandas", "pyarrow", "pip")
+    packages = capture_subset("computemesh", "numpy", "pandas", "pyarrow", "pip", "joblib")
     return install_environment(packages, tmp_path_factory.mktemp("venv"))
 
 
@@ -77,6 +77,32 @@ def test_collections_run_on_bare_nodes(run_cells):
         client.wait_for_workers(2)
         versions = client.run(lambda: __import__("pandas").__version__)
         assert list(versions.values()) == [pd.__version__] * 2
+        """
+    )
+
+
+def test_dask_features_on_bare_nodes(run_cells, tmp_path):
+    (tmp_path / "uploads").mkdir()
+    (tmp_path / "uploads" / "uploaded.py").write_text("VALUE = 7")
+    run_cells(
+        """
+        import distributed, joblib
+        client = mesh.connect().client
+        with joblib.parallel_config(backend="dask"):
+            assert joblib.Parallel(n_jobs=-1)(joblib.delayed(abs)(-i) for i in range(3)) == [0, 1, 2]
+
+        def parent(queue, lock):
+            with lock, distributed.worker_client() as inner:
+                queue.put(inner.submit(abs, -1).result())
+
+        queue = distributed.Queue()
+        client.submit(parent, queue, distributed.Lock("lock")).result()
+        assert queue.get() == 1
+        client.upload_file("uploads/uploaded.py")
+        assert client.submit(lambda: __import__("uploaded").VALUE).result() == 7
+        assert client.run_on_scheduler(lambda: __import__("joblib").__version__) == joblib.__version__
+        client.restart()
+        assert client.submit(abs, -2).result() == 2
         """
     )
 

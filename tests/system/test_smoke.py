@@ -191,7 +191,7 @@ def test_revocation_disconnects_user(cluster: MeshHarness, client: Client):
 
 def test_task_survives_node_failure(cluster: MeshHarness, task: BlockedTask):
     cluster.kill(task.node)
-    # The worker has a low priority and can outlive its agent. A duplicate that finishes first records no failure.
+    # A killed worker can keep its connection open for a moment. A duplicate that finishes first records no failure.
     wait_for(lambda: not cluster.tree(task.node), "the node's processes to exit")
     assert task.release() == task.other_node
     failures = [failure["node"] for failure in cluster.api.get("/v1/failures") if failure["key"] == task.future.key]
