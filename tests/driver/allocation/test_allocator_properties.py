@@ -53,6 +53,7 @@ plain_claim = st.builds(
     st.integers(0, 2),
     grants,
     grants,
+    usage=st.sampled_from([0.0, 5.0, 50.0]),
 )
 any_demand = st.builds(
     Demand,
