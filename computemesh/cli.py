@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import io
 import logging
 import sys
@@ -16,6 +17,9 @@ from computemesh.exceptions import ComputeMeshError
 from computemesh.utils.cli_options import with_log_level
 
 logger = logging.getLogger(__name__)
+
+GC_THRESHOLD = 20_000
+"""New objects between garbage collections. With Python's default, they add about a fifth to the time of imports."""
 
 
 class MeshGroup(click.Group):
@@ -71,4 +75,5 @@ def main() -> None:
     if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.errors == "strict":
         # Redirected output on Windows uses a legacy code page, which lacks some characters of names and messages.
         sys.stdout.reconfigure(errors="backslashreplace")
+    gc.set_threshold(GC_THRESHOLD)
     mesh(prog_name="mesh")

@@ -8,9 +8,12 @@ this package::
 
 from __future__ import annotations
 
-from distributed import Scheduler
+from computemesh.utils.garbage_collection import pause_collection
 
-from computemesh.scheduler_plugin.plugin import MeshPlugin
+with pause_collection():  # These imports are most of a scheduler's start time.
+    from distributed import Scheduler
+
+    from computemesh.scheduler_plugin.plugin import MeshPlugin
 
 __all__ = ["MeshPlugin", "dask_setup"]
 

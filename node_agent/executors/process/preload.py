@@ -11,6 +11,7 @@ from functools import cache
 from importlib.metadata import entry_points
 
 import computemesh
+from computemesh.utils.garbage_collection import pause_collection
 
 PRELOAD_MODULES = (
     "cloudpickle",
@@ -44,7 +45,7 @@ def get_deferred_modules() -> tuple[str, ...]:
 def preload(names: Iterable[str]) -> None:
     """Import the installed modules. Freeze the heap, so that garbage collection in forks does not copy it."""
     for name in names:
-        with contextlib.suppress(ModuleNotFoundError):
+        with contextlib.suppress(ModuleNotFoundError), pause_collection():
             importlib.import_module(name)
     for name in PRELOAD_ATTRIBUTES:
         with contextlib.suppress(AttributeError):
