@@ -135,6 +135,7 @@ def _spin() -> None:
         pass
 
 
+@pytest.mark.e2e
 async def test_worker_survives_driver_outage(mesh: Mesh) -> None:
     mesh.driver.heartbeat_interval = 0.1
     agent = await mesh.join("n1", "--plain-logs", "--dedicated")
@@ -162,6 +163,7 @@ async def test_reconnects_to_unresponsive_driver(mesh: Mesh) -> None:
     assert "has stopped responding" in agent.log()
 
 
+@pytest.mark.e2e
 async def test_worker_follows_new_scheduler(mesh: Mesh) -> None:
     agent = await mesh.join("n1", "--plain-logs", "--dedicated")
     worker = await mesh.wait_for_worker(agent)
@@ -171,6 +173,7 @@ async def test_worker_follows_new_scheduler(mesh: Mesh) -> None:
         await async_wait_for(lambda: not worker.is_running())
 
 
+@pytest.mark.e2e
 async def test_worker_restarts_after_scheduler_loss(mesh: Mesh) -> None:
     agent = await mesh.join("n1", "--plain-logs", "--dedicated")
     await mesh.wait_for_worker(agent)
@@ -239,6 +242,7 @@ def _allocate_gigabyte() -> None:
     del buffer
 
 
+@pytest.mark.e2e
 async def test_starting_worker_is_not_an_orphan(mesh: Mesh) -> None:
     site = mesh.directory / "site"
     site.mkdir()
@@ -338,6 +342,7 @@ async def test_rejoin_needs_no_token(mesh: Mesh) -> None:
     assert (await restarted.wait())[0] == 0
 
 
+@pytest.mark.e2e
 async def test_rejoin_with_used_token(mesh: Mesh) -> None:
     mesh.driver.tokens.add("id.secret")
     options = [mesh.driver.address, "--token", "id.secret", "--ca", mesh.driver.authority.pin, "--name", "desk-1"]
@@ -405,6 +410,7 @@ async def test_tasks_inherit_lower_priority(mesh: Mesh) -> None:
     assert in_task == _priority(worker.pid) == (os.SCHED_OTHER, max(5, _priority()[1]))
 
 
+@pytest.mark.e2e
 async def test_lower_priority_disabled(mesh: Mesh) -> None:
     mesh.policy("n1", idle_after="0 s")
     agent = await mesh.join("n1", "--plain-logs", DASK_COMPUTEMESH__AGENT__LOWER_PRIORITY="False")
@@ -432,6 +438,7 @@ async def test_lower_priority_disabled(mesh: Mesh) -> None:
         (["--name", "No Name"], "Invalid --name 'No Name'"),
     ],
 )
+@pytest.mark.e2e
 async def test_invalid_join_options(mesh: Mesh, options: list[str], message: str) -> None:
     filled = [option.format(driver=mesh.driver.address, pin=mesh.driver.authority.pin) for option in options]
     agent = await mesh.join("n1", "--plain-logs", *filled, enrolled=False)
@@ -451,6 +458,7 @@ async def test_exits_when_driver_rejects(mesh: Mesh) -> None:
     assert "Traceback" not in errors
 
 
+@pytest.mark.e2e
 async def test_exits_on_leave_command(mesh: Mesh) -> None:
     agent = await mesh.join("n1", "--plain-logs", "--dedicated")
     await mesh.wait_for_worker(agent)
@@ -472,6 +480,7 @@ async def test_rejects_driver_of_other_mesh(mesh: Mesh) -> None:
     assert f"The server at {mesh.driver.address} is not the driver of this mesh" in errors
 
 
+@pytest.mark.e2e
 async def test_one_agent_per_home(mesh: Mesh) -> None:
     first = await mesh.join("n1", "--plain-logs", "--dedicated")
     await async_wait_for(lambda: mesh.driver.received(Hello))

@@ -82,6 +82,7 @@ def test_revocation_ends_event_stream(shared_cluster):
             assert b"certificates-revoked" not in line
 
 
+@pytest.mark.e2e
 def test_work_continues_without_driver(shared_cluster):
     with shared_cluster.dask_client() as connected:
         warm_up = [connected.submit(abs, -1, workers=[node], pure=False) for node in ("desk", "rack")]

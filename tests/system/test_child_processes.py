@@ -14,6 +14,8 @@ from computemesh.node_agent.migration import MigrationError, self_test
 from computemesh.node_agent.resources.sandbox import select_sandbox
 from computemesh.security.credentials import HOME_VARIABLE
 
+pytestmark = pytest.mark.e2e
+
 NOTEBOOK = """
 import dataclasses, multiprocessing, os, subprocess, threading
 from concurrent.futures import ProcessPoolExecutor

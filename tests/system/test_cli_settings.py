@@ -23,6 +23,7 @@ def test_log_level_reaches_child_processes():
             assert "DEBUG" not in (cluster.get_home("normal") / "logs" / f"{name}.log").read_text("utf-8")
 
 
+@pytest.mark.e2e
 def test_owner_commands_ignore_bad_config(tmp_path, monkeypatch):
     with MeshHarness() as cluster:
         cluster.start_driver()

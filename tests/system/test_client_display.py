@@ -20,6 +20,7 @@ def connection(shared_cluster):
     disconnect()
 
 
+@pytest.mark.e2e
 def test_display_creates_no_secret(shared_cluster, connection):
     client, url = connection.client, f"https://{shared_cluster.address}/ui/"
     login_links = shared_cluster.events("login-link-created")

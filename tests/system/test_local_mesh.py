@@ -23,6 +23,7 @@ def descendants() -> set[psutil.Process]:
     return set(psutil.Process().children(recursive=True))
 
 
+@pytest.mark.e2e
 def test_lifecycle():
     before = descendants()
     with mesh.LocalMesh(n_nodes=2) as cluster:

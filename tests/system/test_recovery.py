@@ -13,6 +13,7 @@ from tests.system.conftest import new_cluster
 from tests.system.test_allowlist import issue
 
 
+@pytest.mark.e2e
 def test_restore_and_recover(cluster, tmp_path):
     bob, eve = issue(cluster, "user", "bob"), issue(cluster, "user", "eve")
     unused_token = cluster.api.post("/v1/tokens", {"role": "user", "name": "eve", "lifetime": 600})["token"]

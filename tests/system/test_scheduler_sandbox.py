@@ -117,6 +117,7 @@ def test_graph_is_confined(stopped_cluster, layer):
     assert "Scheduler at:" in (cluster.home / "logs" / "scheduler.log").read_text()
 
 
+@pytest.mark.e2e
 def test_warns_without_sandbox(stopped_cluster):
     cluster = stopped_cluster
     (cluster.directory / "sitecustomize.py").write_text(

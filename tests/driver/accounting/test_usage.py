@@ -73,6 +73,7 @@ def test_implausible_timestamp_is_replaced():
     batch_sizes=st.lists(st.integers(0, 4), min_size=1, max_size=30),
     actions=st.lists(st.sampled_from(["flush", "crash", "disconnect", "none"]), min_size=30, max_size=30),
 )
+@pytest.mark.e2e
 def test_samples_count_once_across_crashes(tmp_path_factory, batch_sizes, actions):
     """The driver crashes or disconnects at any point, before or after a flush."""
     file = tmp_path_factory.mktemp("store") / "store.sqlite"

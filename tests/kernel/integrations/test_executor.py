@@ -122,6 +122,7 @@ def test_joblib_nested_calls_are_sequential(mesh):
             assert inner == {process}
 
 
+@pytest.mark.e2e
 def test_sklearn_grid_search(mesh):
     pytest.importorskip("sklearn")
     from sklearn.datasets import make_classification

@@ -83,6 +83,7 @@ def test_resume_after_node_failure(mesh, tmp_path, caplog):
     assert not (tmp_path / "out.ipynb.mesh-state").exists()
 
 
+@pytest.mark.e2e
 def test_large_output_survives_resume(mesh, tmp_path):
     flag = tmp_path / "flag"
     source = write_notebook(
@@ -113,6 +114,7 @@ def test_resume_after_kernel_failure(mesh, tmp_path):
         run(always, tmp_path / "out.ipynb")
 
 
+@pytest.mark.e2e
 def test_resume_after_client_is_killed(cluster, mesh, tmp_path):
     log, target = tmp_path / "log", tmp_path / "out.ipynb"
     source = write_notebook(
@@ -129,6 +131,7 @@ def test_resume_after_client_is_killed(cluster, mesh, tmp_path):
     assert log.read_text() == "first\n"
 
 
+@pytest.mark.e2e
 def test_sigterm_saves_partial_output(cluster, mesh, tmp_path, monkeypatch):
     """nteract/papermill#508: SIGTERM is not passed on to the kernel."""
     monkeypatch.setenv("DASK_COMPUTEMESH__NOTEBOOK__INTERRUPT_GRACE", "40 s")

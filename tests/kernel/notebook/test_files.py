@@ -61,6 +61,7 @@ def test_file_keeps_relative_path(mesh, project, method):
     assert "2026,7" in output
 
 
+@pytest.mark.e2e
 def test_missing_file_hint(mesh, project, capsys):
     source = write_notebook(project / "in.ipynb", "open('data/sales.csv')")
     with pytest.raises(papermill.PapermillExecutionError, match="mesh batch --file data/sales.csv"):

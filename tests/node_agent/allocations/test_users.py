@@ -59,6 +59,7 @@ def wait_for_file(file: Path) -> str:
     return file.name
 
 
+@pytest.mark.e2e
 async def test_slots_pass_as_tasks_finish(mesh: Mesh, bob: Client, tmp_path: Path) -> None:
     await mesh.join("n1", *OPTIONS)
     await wait_for_slots(mesh, ada=2, bob=0)
@@ -203,6 +204,7 @@ async def test_memory_victim_is_above_its_share(mesh: Mesh, bob: Client, tmp_pat
     assert await larger == 600_000_000
 
 
+@pytest.mark.e2e
 async def test_owner_suspends_all_and_excludes_user(mesh: Mesh, bob: Client, display: str) -> None:
     mesh.policy("n1", idle_after="1 s", resume_after="1 h", evict_after="1 h")
     agent = await mesh.join("n1", "--plain-logs", "--threads", "2", DISPLAY=display)

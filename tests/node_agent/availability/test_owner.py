@@ -127,6 +127,7 @@ async def test_input_suspends_and_idle_resumes(mesh: Mesh, display: str, tmp_pat
     assert await mesh.submit(lambda: 7) == 7
 
 
+@pytest.mark.e2e
 async def test_suspend_requeues_pending_tasks(mesh: Mesh, display: str, tmp_path: Path) -> None:
     mesh.policy("n1", idle_after="1 s", resume_after="1 h", evict_after="10 min")
     mesh.scheduler.WORKER_SATURATION = math.inf
@@ -176,6 +177,7 @@ async def test_eviction_reschedules_task(mesh: Mesh, display: str, tmp_path: Pat
     await async_wait_for(lambda: len(mesh.scheduler.workers) == 2, "a new worker")
 
 
+@pytest.mark.e2e
 async def test_suspend_without_driver(mesh: Mesh, display: str, tmp_path: Path) -> None:
     mesh.policy("n1", idle_after="1 s", resume_after="1 h")
     agent = await mesh.join("n1", "--plain-logs", DISPLAY=display)
@@ -208,6 +210,7 @@ def test_select_task_cores(cores: frozenset[int]) -> None:
     assert select_task_cores(cores, owner_present=True) <= cores
 
 
+@pytest.mark.e2e
 async def test_free_core_survives_worker_restart(mesh: Mesh, display: str) -> None:
     all_cores = frozenset(os.sched_getaffinity(0))
     assert len(all_cores) > 1, "this test needs two cores"
@@ -225,6 +228,7 @@ async def test_free_core_survives_worker_restart(mesh: Mesh, display: str) -> No
     await async_wait_for(lambda: get_affinities(descendants(agent)) == expected, "a free core after the restart")
 
 
+@pytest.mark.e2e
 async def test_no_worker_restart_while_suspended(mesh: Mesh, display: str) -> None:
     mesh.policy("n1", idle_after="1 s", resume_after="1 h", evict_after="1 h")
     agent = await mesh.join("n1", "--plain-logs", DISPLAY=display)

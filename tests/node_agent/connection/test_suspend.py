@@ -39,6 +39,7 @@ def test_suspend_is_reported_once():
     assert [detector.poll() for _ in range(3)] == [0, 100, 0]
 
 
+@pytest.mark.e2e
 async def test_reconnect_after_suspend(mesh: Mesh) -> None:
     agent = await mesh.join("n1", "--plain-logs", "--dedicated")
     await mesh.wait_for_worker(agent)
@@ -55,6 +56,7 @@ async def test_reconnect_after_suspend(mesh: Mesh) -> None:
 
 
 @pytest.mark.parametrize("executor", ["default", "process"])
+@pytest.mark.e2e
 async def test_task_duration_ignores_clock_jump(mesh: Mesh, tmp_path: Path, executor: str) -> None:
     clock = OffsetClock(tmp_path / "clock")
     await mesh.join("n1", "--plain-logs", "--dedicated", **clock.environment)

@@ -8,6 +8,7 @@ import time
 from pathlib import Path
 from typing import Any
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -62,6 +63,7 @@ def stopped(process: int) -> bool:
     return Path(f"/proc/{process}/stat").read_text().rpartition(")")[2].split()[0] == "T"
 
 
+@pytest.mark.e2e
 async def test_watch_and_pause_tasks(mesh: Mesh, tmp_path: Path) -> None:
     mesh.policy("n1", idle_after="0 s", evict_after="0.2 s")
     agent = await mesh.join("n1", "--plain-logs", "--dedicated", "--threads", "2")

@@ -176,6 +176,7 @@ async def test_ordinary_tasks_work(confined: Confined) -> None:
 
 
 @pytest.mark.parametrize("layer", LAYERS)
+@pytest.mark.e2e
 async def test_daemons_die_with_worker(mesh: Mesh, layer: Layer) -> None:
     agent, _ = await join(mesh, layer)
     worker = await mesh.wait_for_worker(agent)
@@ -196,6 +197,7 @@ def _find_processes(marker: str) -> list[psutil.Process]:
     return matches
 
 
+@pytest.mark.e2e
 async def test_shutdown_removes_task_files(mesh: Mesh) -> None:
     agent, _ = await join(mesh, Layer.BUBBLEWRAP)
     await mesh.wait_for_worker(agent)
@@ -208,6 +210,7 @@ async def test_shutdown_removes_task_files(mesh: Mesh) -> None:
 
 
 @pytest.mark.parametrize("layer", [Layer.BUBBLEWRAP])
+@pytest.mark.e2e
 async def test_process_limit(mesh: Mesh, layer: Layer) -> None:
     agent, _ = await join(mesh, layer, DASK_COMPUTEMESH__AGENT__TASK_LIMITS__PROCESSES="150")
     await mesh.wait_for_worker(agent)
@@ -224,6 +227,7 @@ async def test_file_size_limit(confined: Confined) -> None:
     assert await mesh.submit(hostile.write_large_file, None, 80) == "EFBIG"
 
 
+@pytest.mark.e2e
 async def test_disk_limit_kills_largest_task(mesh: Mesh) -> None:
     agent, _ = await join(mesh, Layer.BUBBLEWRAP, DASK_COMPUTEMESH__AGENT__TASK_LIMITS__DISK="100 MB")
     worker = await mesh.wait_for_worker(agent)
@@ -287,6 +291,7 @@ async def test_configured_layer_has_no_fallback(mesh: Mesh) -> None:
     assert "Traceback" not in errors
 
 
+@pytest.mark.e2e
 async def test_worker_gets_renewed_certificate(mesh: Mesh) -> None:
     agent, _ = await join(mesh, Layer.BUBBLEWRAP)
     worker = await mesh.wait_for_worker(agent)
