@@ -27,7 +27,9 @@ class Api:
         self.ada = FakeCluster("a", "ada", task=REPORT, kill=LOCATION, failures={"failures": [make_failure("x")]})
         self.eve = FakeCluster("e", "eve", failures={"failures": [make_failure("y", time=0.5, user="ada")]})
         self.clusters, self.processes = FakeClusters(self.ada, self.eve), AsyncMock()
-        self.auth = SimpleNamespace(authenticate=lambda peer: peer, check_not_revoked=lambda peer: peer)
+        self.auth = SimpleNamespace(
+            authenticate=lambda peer: peer, check_not_revoked=lambda peer: peer, check_change_rate=lambda peer: None
+        )
         services = {
             "auth": self.auth, "clusters": self.clusters, "processes": self.processes, "tickets": PlotTickets(),
             "nodes": SimpleNamespace(get_all=list), "usage": SimpleNamespace(total=Usage()),

@@ -42,7 +42,10 @@ async def mesh(tmp_path):
         save_identity(identity, authority.pem, signed.certificate, key_pem(key))
     in_use = set()
     store = WheelStore(tmp_path / "wheels", lambda user: in_use)
-    services = {"auth": SimpleNamespace(authenticate=lambda peer: peer), "wheels": store}
+    services = {
+        "auth": SimpleNamespace(authenticate=lambda peer: peer, check_change_rate=lambda peer: None),
+        "wheels": store,
+    }
     routes = [
         (r"/v1/wheels", MissingWheelsHandler, services),
         (r"/v1/wheels/([^/]+)", WheelUploadHandler, services),
