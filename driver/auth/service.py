@@ -91,7 +91,8 @@ class AuthService:
             )
 
     def _count_change(self, record: JournalRecord) -> None:
-        if record.actor and record.source:  # Only the records of a request have both.
+        # Only the records of a request have both fields. Stopping one cluster can end hundreds of allocations.
+        if record.actor and record.source and record.kind != "allocation-ended":
             cost = max(1.0, len(repr(record.data)) / CHANGE_SIZE)
             self._change_limiter.charge(record.actor, time.monotonic(), cost)
 

@@ -11,6 +11,7 @@ import pytest
 from computemesh._version import __version__
 from computemesh.driver.app import ListenConfig, create_driver
 from computemesh.driver.clusters.cluster import Cluster, limit_demand
+from computemesh.driver.state.caller import Caller, set_caller
 from computemesh.driver.state.journal import Journal
 from computemesh.environments.compatibility import MAX_PACKAGES
 from computemesh.models.clusters import AllocationState, AllocationStatus, ClusterRequest, Demand
@@ -237,3 +238,13 @@ async def test_occupied_slot_counts_toward_quota(driver):
     cluster.demand = DemandReport(demand=(Demand(1, nodes=("rack",)),), data_nodes=("desk",), clients=1)
     assert await get_slots(cluster, desk=running(cluster, occupied=1)) == {"desk": 0, "rack": 0}
     assert await get_slots(cluster, desk=running(cluster, slots=0)) == {"desk": 0, "rack": 1}
+
+
+async def test_stopping_cluster_is_one_change(driver):
+    for node in ("desk", "rack"):
+        join(driver, node)
+    cluster = await start(driver)
+    driver.auth._change_limiter = Mock()
+    set_caller(Caller("alice", "10.0.0.2"))
+    driver.clusters.stop(cluster, "test")
+    driver.auth._change_limiter.charge.assert_called_once()
