@@ -201,6 +201,8 @@ class SetAllocations(Message, frozen=True, kw_only=True, tag="set-allocations"):
     """Seconds for which running tasks may occupy slots that were granted to another cluster."""
     stopped: tuple[str, ...] = ()
     """Removed clusters whose schedulers no longer exist. Their workers are killed without copying their results."""
+    at_quota: tuple[str, ...] = ()
+    """Clusters whose user waits for slots because of a quota. Surplus tasks are preempted even on an idle node."""
 
 
 class SetLibrary(Message, frozen=True, kw_only=True, tag="set-library"):

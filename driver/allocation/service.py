@@ -68,6 +68,8 @@ class AllocationService:
         """Decayed slot seconds by user."""
         self._usage_updated_at = time.monotonic()
         self._previous: Assignment | None = None
+        self._at_quota: set[str] = set()
+        """The users whose new slots are withheld, because their workers still occupy others."""
         self._probes: dict[tuple[str, str], asyncio.Task[None]] = {}
         self._awaiting_heartbeat = set(self._events.state.nodes) if self._events.state.clusters else set()
         """Nodes without a heartbeat since a driver restart. An adopted scheduler must not be told they are dead."""
@@ -194,7 +196,7 @@ class AllocationService:
             claims = [self._build_claim(cluster, offered) for cluster in clusters]
             quotas = get_quotas(self._events.state)
             assignment = await asyncio.to_thread(allocate, offers, claims, quotas, dict(self._usage), self._previous)
-            self._previous = assignment
+            self._previous, self._at_quota = assignment, set()
             with self._events.transaction():
                 for cluster in clusters:
                     if self._clusters.find(cluster.id) is cluster:
@@ -257,8 +259,12 @@ class AllocationService:
             if (offer.users is None or cluster.user in offer.users) and not self._is_outside_pools(cluster, offer.name)
         ]
         blocked = cluster.get_blocked_nodes()
+        reason = assignment.waiting.get(cluster.id, "")
         if max_slots is not None:
-            granted = self._limit_growth(cluster, granted, max_slots, {offer.name for offer in offers})
+            limited = self._limit_growth(cluster, granted, max_slots, {offer.name for offer in offers})
+            if limited != granted:
+                self._at_quota.add(cluster.user)
+                granted, reason = limited, f"Your running tasks occupy your quota of {format_count(max_slots, 'slot')}."
         for node in (offer.name for offer in usable):
             allocation = cluster.allocations.get(node)
             if allocation is not None and node in blocked:
@@ -271,7 +277,7 @@ class AllocationService:
             elif allocation is not None:
                 self._end_allocation(cluster, node, "the cluster was scaled down")
         error = _explain_failure(cluster, usable)
-        cluster.set_notice(AllocationNotice(waiting_reason=assignment.waiting.get(cluster.id, ""), error=error))
+        cluster.set_notice(AllocationNotice(waiting_reason=reason, error=error))
 
     def _limit_growth(
         self, cluster: Cluster, granted: Mapping[str, int], max_slots: int, offered: set[str]
@@ -347,10 +353,13 @@ class AllocationService:
                     self._configure(cluster, node, allocation)
         for node in self._sent.keys() - self._events.state.nodes.keys():
             del self._sent[node]
+        limited = {cluster.id for cluster in self._clusters.list() if cluster.user in self._at_quota}
         for node, previous in self._sent.items():
             known = (*(previous.slots if previous else ()), *self._nodes.registry.runtime(node).allocations)
             stopped = tuple(sorted({name for name in known if self._clusters.find(name) is None}))
-            message = SetAllocations(slots=slots.get(node, {}), grace_period=self._grace_period, stopped=stopped)
+            granted = slots.get(node, {})
+            at_quota = tuple(name for name in granted if name in limited)
+            message = SetAllocations(slots=granted, grace_period=self._grace_period, stopped=stopped, at_quota=at_quota)
             if message != previous and self._connections.send(node, message):
                 self._sent[node] = message
 

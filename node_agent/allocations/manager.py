@@ -77,6 +77,7 @@ class AllocationManager:
         self._users: tuple[str, ...] | None = None
         self._migratable_default = False
         self._grace_period = 0.0
+        self._at_quota: tuple[str, ...] = ()
         self._blocking_since: dict[str, float] = {}
         self._preemptions: dict[str, int] = {}
         """By cluster. A count outlives its allocation, which can end while the cluster waits for its turn."""
@@ -126,7 +127,7 @@ class AllocationManager:
 
     def set_slots(self, message: SetAllocations) -> None:
         """Apply the granted slots, and remove the allocations that are not listed."""
-        self._grace_period = message.grace_period
+        self._grace_period, self._at_quota = message.grace_period, message.at_quota
         for allocation in self:
             if allocation.cluster in message.stopped:
                 self._remove(allocation, retire=False)
@@ -150,7 +151,10 @@ class AllocationManager:
         capacity, now = self._resources.capacity.cpu.threads, time.monotonic()
         # A cluster can have a retiring allocation and a new one, so the keys are the unique work directories.
         allocations = {allocation.tree.sandbox.work.name: allocation for allocation in self}
-        claims = {key: SlotClaim(item.granted, item.supervisor.occupied_slots) for key, item in allocations.items()}
+        claims = {
+            key: SlotClaim(item.granted, item.supervisor.occupied_slots, item.cluster in self._at_quota)
+            for key, item in allocations.items()
+        }
         for key, slots in get_usable_slots(capacity, claims).items():
             allocations[key].supervisor.set_slots(slots)
         retiring = [key for key, item in allocations.items() if item.preempting or item in self._removals]

@@ -15,6 +15,8 @@ class SlotClaim:
     granted: int
     occupied: int
     """Slots in which the worker runs tasks or may start them. This exceeds `granted` until surplus tasks finish."""
+    at_quota: bool = False
+    """Whether the surplus keeps the same user from getting slots, possibly on another node."""
 
 
 def get_usable_slots(capacity: int, claims: Mapping[str, SlotClaim]) -> dict[str, int]:
@@ -62,11 +64,13 @@ def select_blockers(capacity: int, claims: Mapping[str, SlotClaim], retiring: Co
         for cluster, claim in claims.items()
         if claim.occupied > claim.granted and cluster not in retiring
     }
+    blockers = [cluster for cluster in surplus if claims[cluster].at_quota]
+    for cluster in blockers:
+        del surplus[cluster]
     usable = get_usable_slots(capacity, claims)
     if all(usable[cluster] == claim.granted for cluster, claim in claims.items()):
-        return []
+        return blockers
     missing = sum(claim.granted for claim in claims.values()) + sum(surplus.values()) - capacity
-    blockers = []
     for cluster in sorted(surplus, key=surplus.__getitem__, reverse=True):
         if missing > 0:
             blockers.append(cluster)

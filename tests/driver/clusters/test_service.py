@@ -237,6 +237,8 @@ async def test_occupied_slot_counts_toward_quota(driver):
     join(driver, "rack")
     cluster.demand = DemandReport(demand=(Demand(1, nodes=("rack",)),), data_nodes=("desk",), clients=1)
     assert await get_slots(cluster, desk=running(cluster, occupied=1)) == {"desk": 0, "rack": 0}
+    assert cluster.notice.waiting_reason == "Your running tasks occupy your quota of 1 slot."
+    assert driver.allocations._sent["desk"].at_quota == (cluster.id,)
     assert await get_slots(cluster, desk=running(cluster, slots=0)) == {"desk": 0, "rack": 1}
 
 

@@ -84,3 +84,7 @@ def test_user_ids_are_distinct_and_stable(tmp_path: Path, monkeypatch: pytest.Mo
     with pytest.raises(OSError, match="are in use"):
         restarted.create("fourth")
     assert SandboxFactory(replace(template, user=None), tmp_path / "ids.json").create("ada").user is None
+
+
+def test_surplus_at_quota_blocks_on_idle_node():
+    assert select_blockers(8, {"a": SlotClaim(1, 2), "b": SlotClaim(1, 2, True), "c": SlotClaim(2, 2, True)}) == ["b"]
