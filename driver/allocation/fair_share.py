@@ -301,7 +301,8 @@ class FairShare:
             outranks = taker.groups.index(group) < taker.groups.index(victim)
         else:
             lead = holder.slots - lost * victim.size[0] - (taker.slots + (tasks - 1) * group.size[0])
-            outranks = lead > 0 or (lead == 0 and taker.usage < _discount(holder.usage))
+            # Only a cluster without slots gets a turn at the odd one, because each turn can restart long tasks.
+            outranks = lead > 0 or (lead == 0 and not taker.slots and taker.usage < _discount(holder.usage))
         return outranks and not self._exceeds_memory_share(group, tasks, victim)
 
     def _exceeds_memory_share(self, group: Group, tasks: int, victim: Group) -> bool:

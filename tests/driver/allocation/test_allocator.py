@@ -214,6 +214,12 @@ def test_own_clusters_take_turns(usage, winner, excluded):
     assert totals(result) == {"ann": 1, "bob-1": 0, "bob-2": 0, winner: 1}
 
 
+def test_odd_slot_stays_with_own_cluster():
+    first = replace(claim("bob-1", MANY, held={"n0": 2}, busy={"n0": 2}), usage=100.0)
+    second = claim("bob-2", MANY, held={"n0": 1}, busy={"n0": 1})
+    assert totals(run(mesh(1, slots=3), first, second)) == {"bob-1": 2, "bob-2": 1}
+
+
 def test_idle_cluster_keeps_warm_workers():
     result = run(mesh(4), claim("ann", held={"n1": 4, "n2": 4, "n3": 4}, warm=2), claim("bob", minimum=2))
     assert result.slots == {"ann": {"n1": 4, "n2": 4, "n3": 4}, "bob": {"n0": 4, "n1": 0}}
