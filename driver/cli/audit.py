@@ -37,7 +37,7 @@ def audit(user: str, node: str, kind: str, since: str, count: int, as_json: bool
         size, before = min(PAGE_SIZE, count + 1 - len(events)), events[0]["sequence"] if events else 0
         page = client.get("/v1/audit?" + urlencode({**filters, "count": size, "before": before}))
         events = page + events
-        if len(page) < size:
+        if not page:  # A page of large events is shorter than requested.
             break
     if as_json:
         click.echo(json.dumps(events[-count:]))

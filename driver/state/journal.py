@@ -152,7 +152,7 @@ class Journal:
     def newest(self, count: int, selection: RecordFilter) -> list[JournalRecord]:
         """Return the newest `count` records that match `selection`, oldest first.
 
-        Beyond `MAX_QUERY_DATA`, the lists and mappings in the data of older records are replaced with None.
+        The result has fewer records if their data exceeds `MAX_QUERY_DATA`.
         """
         columns = schema.records.c
         query = _SELECT_RECORDS.order_by(columns.sequence.desc()).limit(count)
@@ -163,13 +163,12 @@ class Journal:
             query = query.where(columns.time >= selection.since)
         if selection.before:
             query = query.where(columns.sequence < selection.before)
-        with self.store.read() as connection:
+        with self.store.read() as connection, connection.execute(query) as result:
             records, size = [], 0
-            for row in connection.execute(query).mappings():
-                records.append(record := _decode(row))
+            for row in result.mappings():
+                records.append(_decode(row))
                 if (size := size + len(row["data"])) > MAX_QUERY_DATA:
-                    for key in [key for key, value in record.data.items() if isinstance(value, dict | list)]:
-                        record.data[key] = None
+                    break
             return records[::-1]
 
     def snapshot_due(self) -> bool:

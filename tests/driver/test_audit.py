@@ -13,7 +13,6 @@ from tornado.netutil import bind_sockets
 from computemesh.cli import mesh
 from computemesh.driver.app import ListenConfig, create_driver
 from computemesh.driver.auth.tokens import RateLimiter
-from computemesh.driver.cli import audit
 from computemesh.driver.cli.connection import connect
 from computemesh.driver.routes import create_api_application
 from computemesh.exceptions import RequestRejectedError
@@ -70,8 +69,9 @@ async def test_requests_are_attributed(driver, tmp_path):
     assert table[1].split()[2:6] == ["admin", "127.0.0.1", "desk", "node-cordoned"]
 
 
-async def test_audit_is_paged(driver, tmp_path, monkeypatch):
-    monkeypatch.setattr(audit, "PAGE_SIZE", 2)
+@pytest.mark.parametrize("limit", ["cli.audit.PAGE_SIZE", "state.journal.MAX_QUERY_DATA"])
+async def test_audit_is_paged(driver, tmp_path, monkeypatch, limit):
+    monkeypatch.setattr(f"computemesh.driver.{limit}", 2)
     sequences = [event["sequence"] for event in await run_json(tmp_path, "audit")]
     assert sequences == list(range(1, driver.events.last_sequence + 1))
     assert "Older events match" in (await run(tmp_path, "audit", "--count", "3")).stderr

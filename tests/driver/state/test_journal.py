@@ -102,9 +102,9 @@ def test_flood_keeps_records_of_other_actors(journal):
 def test_query_size_is_limited(journal, monkeypatch):
     monkeypatch.setattr("computemesh.driver.state.journal.MAX_QUERY_DATA", 150)
     data = {"user": "ann", "record": {"name": "x" * 100}}
-    for _ in range(2):
+    for _ in range(3):
         append(journal, "cluster-failed", data=data)
-    assert [record.data for record in read_all(journal)] == [{"user": "ann", "record": None}, data]
+    assert [(record.sequence, record.data) for record in read_all(journal)] == [(2, data), (3, data)]
 
 
 def test_prune_requires_snapshot(journal):
