@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from computemesh.driver.api.base import ADMIN_ROLES, ApiHandler
-from computemesh.driver.state.event_kinds import KNOWN_KINDS
+from computemesh.driver.state.event_kinds import AUDIT_ONLY_KINDS, KNOWN_KINDS
 from computemesh.driver.state.event_log import EventLog
 from computemesh.driver.state.journal import RecordFilter
 from computemesh.driver.state.model import JournalRecord
@@ -53,7 +53,7 @@ class EventsHandler(ApiHandler):
                 self._streaming = False
             if len(backlog) >= MAX_BACKLOG:
                 self._streaming = False
-            elif not node or record.node == node:
+            elif node in ("", record.node) and record.kind not in AUDIT_ONLY_KINDS:
                 backlog.append(record)
             self._wakeup.set()
 
@@ -95,7 +95,7 @@ class AuditHandler(ApiHandler):
             start = time.time() - parse_duration(since) if since else 0.0
         except ValueError:
             raise RequestRejectedError(f"Invalid since={since}. Use a duration such as 30min, 24h or 7d.") from None
-        selection = RecordFilter(node, user, kind, start, self.get_int_argument("before", 0, 2**63 - 1))
+        selection = RecordFilter(node, user, kind, start, self.get_int_argument("before", 0, 2**63 - 1), audit=True)
         count = self.get_int_argument("count", 100, MAX_COUNT)
         self.write_json(await _search(self.events, count, selection, self.peer))
 

@@ -34,8 +34,8 @@ SAVINGS_TOTAL_MAX_AGE = 600.0
 SAVINGS_TIMEOUT = 0.3
 """Seconds for which computing the savings may delay other topics."""
 NODE_TOPIC_PREFIX = "node:"
-HIDDEN_EVENT_KINDS = frozenset({"worker-joined", "worker-left", "node-enrolled", "certificate-issued", "job-placed"})
-"""Events that contain network addresses, which the dashboard must not reveal, or that repeat its list of jobs."""
+HIDDEN_EVENT_KINDS = frozenset({"worker-joined", "worker-left", "node-enrolled", "certificate-issued"})
+"""Events that contain network addresses, which the dashboard must not reveal."""
 PRIVATE_EVENT_KINDS = SCHEDULER_EVENTS | {"worker-died", "cpu-exceeded", "memory-exceeded", "disk-exceeded"}
 """Events whose text can contain task keys or error messages."""
 

@@ -43,6 +43,8 @@ NODE_EVENTS = SECURITY_EVENTS | {
 # fmt: on
 REPORTED_KINDS = SCHEDULER_EVENTS | NODE_EVENTS | {"node-event", "worker-joined", "worker-left", "worker-unreachable"}
 """Kinds that a node, a scheduler or a worker can cause at any rate."""
+AUDIT_ONLY_KINDS = frozenset({"job-placed"})
+"""Kinds that are so frequent that they would hide the others in a list of recent events."""
 KNOWN_KINDS = STATE_CHANGES | DRIVER_EVENTS | SCHEDULER_EVENTS | NODE_EVENTS | RETIRED_KINDS
 
 _KIND_PATTERN = re.compile(r"[a-z0-9-]{1,64}")

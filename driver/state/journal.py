@@ -15,7 +15,7 @@ from sqlalchemy.exc import SQLAlchemyError
 
 from computemesh.driver.state import schema
 from computemesh.driver.state.errors import IncompatibleSchemaError, incompatible_journal_error, unusable_journal_error
-from computemesh.driver.state.event_kinds import KNOWN_KINDS, REPORTED_KINDS, STATE_CHANGES
+from computemesh.driver.state.event_kinds import AUDIT_ONLY_KINDS, KNOWN_KINDS, REPORTED_KINDS, STATE_CHANGES
 from computemesh.driver.state.model import ClusterState, JournalRecord
 from computemesh.driver.state.store import StateStore, get_cause
 from computemesh.exceptions import DriverError
@@ -41,6 +41,8 @@ class RecordFilter:
     """Earliest time, in seconds since the epoch."""
     before: int = 0
     """Exclusive upper limit of the sequence number."""
+    audit: bool = False
+    """Whether to include the `AUDIT_ONLY_KINDS`."""
 
 
 class Journal:
@@ -159,6 +161,8 @@ class Journal:
         for name in ("node", "actor", "kind"):
             if value := getattr(selection, name):
                 query = query.where(columns[name] == value)
+        if not selection.audit:
+            query = query.where(columns.kind.not_in(AUDIT_ONLY_KINDS))
         if selection.since:
             query = query.where(columns.time >= selection.since)
         if selection.before:

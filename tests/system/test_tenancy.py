@@ -110,7 +110,7 @@ def test_audit_shows_who_ran_what(harness, alice, bob):
 
     wait_for(find_jobs, "the audit record")
     assert [(event["actor"], event["data"]["nodes"]) for event in find_jobs()] == [("alice", ["desk"])]
-    assert "divmod" not in str(bob.api.get("/v1/events"))
+    assert "divmod" not in str(bob.api.get("/v1/events") + alice.api.get("/v1/events"))
 
 
 def test_worker_plugin_stays_in_cluster(alice, bob):
