@@ -45,8 +45,8 @@ from computemesh.utils.concurrency import LockHeldError, file_lock
 
 LISTEN_CONFIG_FILE = Path("driver", "listen.json")
 WILDCARD_HOSTS = ("", "0.0.0.0", "::")  # noqa: S104 - only compared
-IDLE_TIMEOUT = 60.0
-"""Seconds for a connection to send its next request. Anyone can open connections, and each uses a descriptor."""
+IDLE_TIMEOUT, BODY_TIMEOUT = 60.0, 300.0
+"""Seconds for a client to send the headers and the body of a request. Each connection uses a file descriptor."""
 
 
 @dataclass(frozen=True)
@@ -154,7 +154,11 @@ async def serve(listen: ListenConfig, ready: Callable[[Driver], None], stop: asy
         application = create_api_application(driver, dashboard)
         context = driver.identity.server_context(optional=True)  # browsers and new nodes have no client certificate
         create_server = partial(
-            HTTPServer, max_body_size=MAX_BODY_SIZE, max_header_size=65536, idle_connection_timeout=IDLE_TIMEOUT
+            HTTPServer,
+            max_body_size=MAX_BODY_SIZE,
+            max_header_size=65536,
+            idle_connection_timeout=IDLE_TIMEOUT,
+            body_timeout=BODY_TIMEOUT,
         )
         servers = [create_server(application, ssl_options=context)]
         servers[0].add_sockets(api_sockets)

@@ -15,6 +15,8 @@ from computemesh.environments.transfer import CHUNK_SIZE
 from computemesh.exceptions import RequestRejectedError
 from computemesh.security.certificates import Role
 
+UPLOAD_TIMEOUT = 6 * 3600.0  # seconds
+
 
 class MissingWheelsHandler(ApiHandler):
     """``/v1/wheels``."""
@@ -51,6 +53,7 @@ class WheelUploadHandler(ApiHandler):
         self._upload = self.wheels.start_upload(self.peer.name, self.path_args[0], int(length))
         if isinstance(self.request.connection, http1connection.HTTP1Connection):
             self.request.connection.set_max_body_size(int(length))
+            self.request.connection.set_body_timeout(UPLOAD_TIMEOUT)
 
     def data_received(self, chunk: bytes) -> None:
         """Write a part of the wheel. After an error the rest is discarded, so that the caller gets the response."""
