@@ -20,6 +20,8 @@ from pathlib import Path
 
 import pytest
 
+from computemesh.environments.distributions import FINGERPRINT_FILE, find_distributions
+from computemesh.environments.repack import list_project_files
 from computemesh.node_agent.migration import MigrationError
 from computemesh.node_agent.migration.criu import runner
 from computemesh.node_agent.migration.helper import install, settings
@@ -88,6 +90,10 @@ def copy_source(target: Path) -> None:
     packages = tomllib.loads((REPOSITORY / "pyproject.toml").read_text("utf-8"))["tool"]["setuptools"]["package-dir"]
     for package, directory in {**packages, "tests": "tests"}.items():
         shutil.copytree(REPOSITORY / directory, target / package.replace(".", "/"), dirs_exist_ok=True)
+    # With the fingerprint, agents accept this copy for the notebook's ComputeMesh, even if the clone is hidden.
+    installed = find_distributions([sysconfig.get_path("purelib")])["computemesh"]
+    metadata = shutil.copytree(installed.path, target / installed.path.name, ignore=lambda *_: ["direct_url.json"])
+    (metadata / FINGERPRINT_FILE).write_text(installed.compute_fingerprint(list_project_files(installed).values()))
 
 
 def expose(descriptor: int, path: Path) -> None:
