@@ -25,6 +25,7 @@ from computemesh import config
 from computemesh.exceptions import ComputeMeshError
 from computemesh.protocol.scheduler import ConfigureScheduler
 from computemesh.runtime.cluster import add_package_directory
+from computemesh.scheduler_plugin.compat.versions import ignore_python_patch_version
 from computemesh.scheduler_plugin.diagnostics.dashboard import DaskDashboardServer
 from computemesh.scheduler_plugin.plugin import MeshPlugin
 from computemesh.scheduler_plugin.server.driver_connection import LOG_FORMAT, DriverLink
@@ -104,6 +105,7 @@ async def serve(
         If no driver connects.
     """
     install_steady_clock()
+    ignore_python_patch_version()
     add_package_directory(directory / "packages")
     link = DriverLink(link_socket)
     configuration = await link.open()

@@ -63,6 +63,7 @@ FUNCTIONS = {
     "distributed.shuffle._core.barrier_key": "shuffle_id",
     "distributed.shuffle._core.id_from_key": "key",
     "distributed.shuffle._disk.DiskShardsBuffer._write_frames": "self, frames, id",
+    "distributed.versions.error_message": "scheduler, workers, source, source_name",
     "distributed.worker._run_task_simple": "task, data, time_delay",
     "distributed.worker.get_client": "address, timeout, resolve_address",
     "distributed.worker_client.worker_client": "timeout, separate_thread",
