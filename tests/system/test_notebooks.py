@@ -326,8 +326,9 @@ def test_running_cell_in_panel_and_status_bar(session, lab: JupyterLab):
         panel = page.get_by_role("region", name="Mesh", exact=True)
         panel.locator("li:focus", has_text="cell_").wait_for()
         release_file.touch()
-        page.get_by_text("ran on").wait_for()
-        assert link.count() == 0, "saved output must not link to the panel"
+        page.get_by_text("ran on").first.wait_for()
+        # Saved output must not link to the panel. The two cells finish independently.
+        link.first.wait_for(state="detached")
 
 
 @pytest.mark.browser
