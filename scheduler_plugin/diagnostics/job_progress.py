@@ -91,6 +91,8 @@ class TrackedJob:
     """By task group name."""
     nodes: set[str] = field(default_factory=set)
     """The nodes that have been assigned one of its tasks."""
+    task_names: set[str] = field(default_factory=set)
+    """The task prefixes that were passed to the audit log."""
     expires: float | None = None
     """Expiry of the results of a detached job (one that outlives its client). None for other jobs."""
     end_time: float = 0.0

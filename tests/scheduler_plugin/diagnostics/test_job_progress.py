@@ -77,6 +77,9 @@ async def test_audit_reports_each_node_of_a_job_once():
             ("job-placed", f"Job 1 (abs) has tasks on {name}", "", {"job": 1, "tasks": ["abs"], "nodes": [name]})
             for name in ("desk", "rack")
         ]
+        await cluster.client.submit(divmod, 7, 2, workers="desk")
+        cluster.plugin.audit.flush()
+        assert [event[3] for event in events[2:]] == [{"job": 1, "tasks": ["divmod"], "nodes": ["desk"]}]
 
 
 async def test_jobs_are_split_by_client_and_cell():
