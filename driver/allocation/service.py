@@ -200,7 +200,7 @@ class AllocationService:
             with self._events.transaction():
                 for cluster in clusters:
                     if self._clusters.find(cluster.id) is cluster:
-                        self._apply(cluster, assignment, offers, quotas.get(cluster.user).max_slots)
+                        self._apply(cluster, assignment, offers, offered, quotas.get(cluster.user).max_slots)
         nodes = self._get_nodes()
         with self._events.transaction():
             self._release_allocations({node.name: node for node in nodes})
@@ -249,7 +249,12 @@ class AllocationService:
         )
 
     def _apply(
-        self, cluster: Cluster, assignment: Assignment, offers: Sequence[NodeOffer], max_slots: int | None
+        self,
+        cluster: Cluster,
+        assignment: Assignment,
+        offers: Sequence[NodeOffer],
+        offered: set[str],
+        max_slots: int | None,
     ) -> None:
         now, granted = time.monotonic(), assignment.slots.get(cluster.id, {})
         in_use = {*assignment.needed.get(cluster.id, ()), *cluster.demand.data_nodes, *cluster.demand.busy}
@@ -261,7 +266,7 @@ class AllocationService:
         blocked = cluster.get_blocked_nodes()
         reason = assignment.waiting.get(cluster.id, "")
         if max_slots is not None:
-            limited = self._limit_growth(cluster, granted, max_slots, {offer.name for offer in offers})
+            limited = self._limit_growth(cluster, granted, max_slots, offered)
             if limited != granted:
                 self._at_quota.add(cluster.user)
                 granted, reason = limited, f"Your running tasks occupy your quota of {format_count(max_slots, 'slot')}."
