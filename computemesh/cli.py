@@ -19,7 +19,7 @@ from computemesh.utils.cli_options import with_log_level
 logger = logging.getLogger(__name__)
 
 GC_THRESHOLD = 20_000
-"""New objects between garbage collections. With Python's default, they add about a fifth to the time of imports."""
+"""New objects between garbage collections. With Python's default, imports take about a fifth longer."""
 
 
 class MeshGroup(click.Group):

@@ -67,7 +67,7 @@ class _SizeLimit:
         self._directories = directories
         self._limit = max(config.get_bytes("environments.cache-size"), MIN_BUILD_SIZE)
         self._most_free = self._get_free_space()
-        """The most free bytes since the last scan."""
+        """The highest free space since the last scan, in bytes."""
 
     async def watch(self) -> None:
         while True:

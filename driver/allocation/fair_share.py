@@ -106,9 +106,8 @@ class FairShare:
 
         def enqueue(name: str) -> None:
             if waiting := [cluster for cluster, groups in queues[name].items() if groups]:
-                group = queues[name][
-                    min(waiting, key=lambda cluster: (-cluster.priority, cluster.slots, cluster.usage))
-                ][-1]
+                first = min(waiting, key=lambda cluster: (-cluster.priority, cluster.slots, cluster.usage))
+                group = queues[name][first][-1]
                 heapq.heappush(heap, (self._get_rank(group, 1, group.size[2] > 0), name, group))
 
         for name in queues:
@@ -301,7 +300,7 @@ class FairShare:
             outranks = taker.groups.index(group) < taker.groups.index(victim)
         else:
             lead = holder.slots - lost * victim.size[0] - (taker.slots + (tasks - 1) * group.size[0])
-            # Only a cluster without slots gets a turn at the odd one, because each turn can restart long tasks.
+            # On a tie, the slot moves only to a cluster without slots, because each move can restart long tasks.
             outranks = lead > 0 or (lead == 0 and not taker.slots and taker.usage < _discount(holder.usage))
         return outranks and not self._exceeds_memory_share(group, tasks, victim)
 

@@ -69,7 +69,7 @@ class AllocationService:
         self._usage_updated_at = time.monotonic()
         self._previous: Assignment | None = None
         self._at_quota: set[str] = set()
-        """The users whose new slots are withheld, because their workers still occupy others."""
+        """The users whose new slots are withheld, because their running tasks still occupy their quota."""
         self._probes: dict[tuple[str, str], asyncio.Task[None]] = {}
         self._awaiting_heartbeat = set(self._events.state.nodes) if self._events.state.clusters else set()
         """Nodes without a heartbeat since a driver restart. An adopted scheduler must not be told they are dead."""

@@ -56,10 +56,13 @@ def _in_networks(address: str, networks: Iterable[str]) -> bool:
 
 
 class RateLimiter:
-    """A token bucket per caller that allows `per_minute` requests per minute, and bursts of `minutes` times that."""
+    """A token bucket per caller that allows `per_minute` requests per minute.
 
-    def __init__(self, per_minute: int, minutes: int = 1) -> None:
-        self._rate, self._capacity = per_minute / 60, float(per_minute * minutes)
+    The requests of `burst_minutes` minutes can be made at once.
+    """
+
+    def __init__(self, per_minute: int, burst_minutes: int = 1) -> None:
+        self._rate, self._capacity = per_minute / 60, float(per_minute * burst_minutes)
         self._buckets: dict[str, tuple[float, float]] = {}
 
     def acquire(self, caller: str, now: float) -> bool:

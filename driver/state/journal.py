@@ -24,7 +24,7 @@ from computemesh.security.credentials import write_private
 MAX_RECORDS = 100_000
 """Number of records retained as event history from before the latest snapshot."""
 MAX_QUERY_DATA = 16 * 2**20
-"""Characters. A record can describe an environment with thousands of packages."""
+"""Characters of record data after which a query stops. One record can list thousands of packages."""
 
 _RECORD_FIELDS = tuple(field.name for field in fields(JournalRecord))
 _SELECT_RECORDS = sa.select(*(schema.records.c[name] for name in _RECORD_FIELDS), schema.records.c.checksum)

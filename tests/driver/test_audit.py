@@ -112,7 +112,7 @@ async def test_users_see_only_own_usage(driver, tmp_path):
 
 
 async def test_changes_are_rate_limited(driver, tmp_path):
-    driver.auth._change_limiter = RateLimiter(1, minutes=2)
+    driver.auth._change_limiter = RateLimiter(1, burst_minutes=2)
     alice = connect(tmp_path / "alice")
     for _ in range(2):
         await asyncio.to_thread(renew, alice.identity)
