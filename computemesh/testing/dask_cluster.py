@@ -12,6 +12,7 @@ from dataclasses import dataclass
 
 import dask
 from distributed import Client, LocalCluster, Scheduler, SchedulerPlugin, Security, Worker, WorkerPlugin
+from distributed.deploy import Cluster
 
 HOST = "127.0.0.1"
 
@@ -143,6 +144,14 @@ async def in_process_cluster(
             scheduler.validate_state()
 
 
+class _FixedSizeCluster(LocalCluster):
+    """A `LocalCluster` that never gives up on a worker that has died."""
+
+    def _update_worker_status(self, op: str, msg: object) -> None:
+        # `SpecCluster` closes a nanny if its worker is absent 15 s after a loss, even if that is due to a later loss.
+        Cluster._update_worker_status(self, op, msg)
+
+
 @contextmanager
 def process_cluster(
     n_workers: int,
@@ -176,7 +185,7 @@ def process_cluster(
     1
     """
     with dask.config.set(dict(config)):
-        cluster = LocalCluster(
+        cluster = _FixedSizeCluster(  # type: ignore[no-untyped-call]
             n_workers=n_workers,
             threads_per_worker=nthreads,
             processes=True,

@@ -58,6 +58,7 @@ FUNCTIONS = {
     "distributed.comm.Comm.read": "self, deserializers",
     "distributed.comm.tcp.TLS._read_extra": "self",
     "distributed.core.Server.handle_comm": "self, comm",
+    "distributed.deploy.Cluster._update_worker_status": "self, op, msg",
     "distributed.node.ServerNode.start_http_server": "self, routes, dashboard_address, default_port, ssl_options",
     "distributed.protocol.pickle.loads": "x, buffers",
     "distributed.shuffle._core.barrier_key": "shuffle_id",

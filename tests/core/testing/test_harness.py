@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import socket
 import sys
 from pathlib import Path
 
+import dask
 import pytest
 
 from computemesh.exceptions import DriverUnreachableError
 from computemesh.testing import ProcessGroup, WaitTimeoutError, async_wait_for, is_alive, reserved_port, wait_for
+from computemesh.testing.dask_cluster import process_cluster
 
 PARENT = """
 import os, time
@@ -77,3 +80,11 @@ def test_watchdog_cleans_up_after_crash(fork):
         group.stop("parent", signal.SIGKILL)
         wait_for(lambda: not group.tree("parent"), "the child and the watchdog to exit")
         assert not folder.exists()
+
+
+def test_killed_worker_restarts_after_lost_worker_timeout():
+    with process_cluster(1) as cluster, dask.config.set({"distributed.deploy.lost-worker-timeout": "0 s"}):
+        (address,) = cluster.scheduler.workers
+        os.kill(cluster.workers[0].pid, signal.SIGKILL)
+        wait_for(lambda: {worker.address for worker in cluster.scheduler.running} - {address}, "a new worker")
+        assert list(cluster.workers) == [0]
