@@ -15,14 +15,12 @@ import socket
 import tempfile
 from collections.abc import Callable, Iterator
 from dataclasses import asdict, dataclass, replace
-from functools import partial
 from pathlib import Path
 
-from tornado.httpserver import HTTPServer
 from tornado.netutil import bind_sockets
 
 from computemesh import config
-from computemesh.driver.api.base import MAX_BODY_SIZE
+from computemesh.driver.api.server import ApiServer
 from computemesh.driver.auth.ca import open_authority
 from computemesh.driver.auth.service import AuthConfig, LocalIdentity
 from computemesh.driver.clusters.router import raise_file_limit
@@ -45,8 +43,6 @@ from computemesh.utils.concurrency import LockHeldError, file_lock
 
 LISTEN_CONFIG_FILE = Path("driver", "listen.json")
 WILDCARD_HOSTS = ("", "0.0.0.0", "::")  # noqa: S104 - only compared
-IDLE_TIMEOUT, BODY_TIMEOUT = 60.0, 300.0
-"""Seconds for a client to send the headers and the body of a request. Each connection uses a file descriptor."""
 
 
 @dataclass(frozen=True)
@@ -153,17 +149,10 @@ async def serve(listen: ListenConfig, ready: Callable[[Driver], None], stop: asy
         driver = create_driver(listen, datetime.datetime.now(datetime.UTC))
         application = create_api_application(driver, dashboard)
         context = driver.identity.server_context(optional=True)  # browsers and new nodes have no client certificate
-        create_server = partial(
-            HTTPServer,
-            max_body_size=MAX_BODY_SIZE,
-            max_header_size=65536,
-            idle_connection_timeout=IDLE_TIMEOUT,
-            body_timeout=BODY_TIMEOUT,
-        )
-        servers = [create_server(application, ssl_options=context)]
+        servers = [ApiServer(application, context)]
         servers[0].add_sockets(api_sockets)
         if dashboard is not None:
-            servers.append(create_server(create_dashboard_application(driver), ssl_options=dashboard.context()))
+            servers.append(ApiServer(create_dashboard_application(driver), dashboard.context()))
             servers[1].add_sockets(dashboard_sockets)
         sockets = driver.clusters.context.sockets
         router = asyncio.create_task(run_router(scheduler_sockets, sockets, router_file))

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
+from collections import Counter
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, ClassVar
 
@@ -21,6 +23,10 @@ MEMBER_ROLES = frozenset({Role.NODE, Role.USER, Role.ADMIN, Role.DRIVER})
 USER_ROLES = frozenset({Role.USER, Role.ADMIN})
 ADMIN_ROLES = frozenset({Role.ADMIN})
 MAX_BODY_SIZE = 8 * 2**20
+MAX_PENDING_SIZE = 256 * 2**20
+"""Bytes for the requests of one caller that are being handled. A request can outlive its connection."""
+REQUEST_SIZE = 2**18
+"""Bytes that a request without a body is charged."""
 
 
 class JsonHandler(web.RequestHandler):
@@ -91,6 +97,7 @@ class ApiHandler(JsonHandler):
 
     allowed_roles: ClassVar[frozenset[Role] | None] = USER_ROLES
     """None allows anonymous access."""
+    _pending_sizes: ClassVar[Counter[str]] = Counter()
 
     def initialize(self, auth: AuthService, use_session: bool = False, **services: object) -> None:
         """Store the services. If `use_session` is set, a session cookie replaces the client certificate."""
@@ -111,6 +118,16 @@ class ApiHandler(JsonHandler):
             )
         if self.request.method != "GET":
             self.auth.check_change_rate(self.peer)
+        self.reserve_memory(REQUEST_SIZE + len(self.request.body))
+
+    def reserve_memory(self, size: int) -> None:
+        """Charge the caller for `size` bytes until the handler returns. Reject the request if they exceed the limit."""
+        name, sizes = self.peer.name, self._pending_sizes
+        if sizes[name] + size > MAX_PENDING_SIZE:
+            raise RequestRejectedError(f"{name} has too many requests in progress. Try again in a minute.", 429)
+        if (task := asyncio.current_task()) is not None:  # Tornado runs each handler in its own task.
+            sizes[name] += size
+            task.add_done_callback(lambda _task: sizes.subtract({name: size}))
 
     @property
     def remote_ip(self) -> str:
@@ -144,7 +161,10 @@ class NotFoundHandler(ApiHandler):
 
 def get_certificate_peer(request: HTTPServerRequest) -> Peer | None:
     """Return the identity in the request's client certificate, if any."""
-    fields, der = request.get_ssl_certificate(), request.get_ssl_certificate(binary_form=True)
+    try:
+        fields, der = request.get_ssl_certificate(), request.get_ssl_certificate(binary_form=True)
+    except (AttributeError, OSError):  # The connection has closed, and Tornado may have dropped its socket.
+        return None
     return parse_peer(fields, der) if isinstance(fields, dict) and isinstance(der, bytes) else None
 
 

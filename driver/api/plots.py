@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import ClassVar
 
-from computemesh.dashboard.bokeh_proxy import PlotServer, PlotSocket, PlotTickets, proxy_request
+from computemesh.dashboard.bokeh_proxy import MAX_MESSAGE_SIZE, PlotServer, PlotSocket, PlotTickets, proxy_request
 from computemesh.driver.api.base import ApiHandler
 from computemesh.driver.api.tasks import SchedulerProxyHandler
 from computemesh.driver.api.websockets import UserSocket
@@ -70,6 +70,7 @@ class DaskPlotHandler(PlotHandler):
 
     async def get(self, _cluster: str, path: str) -> None:
         """Return a page or file."""
+        self.reserve_memory(MAX_MESSAGE_SIZE + len(self.request.body))
         await proxy_request(self, await self.plots(), path)
 
 

@@ -7,10 +7,10 @@ import time
 
 import pytest
 from click.testing import CliRunner
-from tornado.httpserver import HTTPServer
 from tornado.netutil import bind_sockets
 
 from computemesh.cli import mesh
+from computemesh.driver.api.server import ApiServer
 from computemesh.driver.app import ListenConfig, create_driver
 from computemesh.driver.auth.tokens import RateLimiter
 from computemesh.driver.cli.connection import connect
@@ -36,7 +36,7 @@ async def driver(tmp_path):
     [socket] = bind_sockets(0, "127.0.0.1")
     listen = ListenConfig(tmp_path, "127.0.0.1", socket.getsockname()[1], 1)
     driver = create_driver(listen, datetime.datetime.now(datetime.UTC))
-    server = HTTPServer(create_api_application(driver, None), ssl_options=driver.identity.server_context(optional=True))
+    server = ApiServer(create_api_application(driver, None), driver.identity.server_context(optional=True))
     server.add_sockets([socket])
     body = {"role": "user", "name": "alice", "lifetime": 60}
     token = (await asyncio.to_thread(connect(tmp_path).post, "/v1/tokens", body))["token"]
