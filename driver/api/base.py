@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections import Counter
+from functools import cached_property
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, ClassVar
 
@@ -23,6 +24,8 @@ MEMBER_ROLES = frozenset({Role.NODE, Role.USER, Role.ADMIN, Role.DRIVER})
 USER_ROLES = frozenset({Role.USER, Role.ADMIN})
 ADMIN_ROLES = frozenset({Role.ADMIN})
 MAX_BODY_SIZE = 8 * 2**20
+MAX_JSON_VALUES = 200_000
+"""Parsing millions of small values would block the event loop for seconds."""
 MAX_PENDING_SIZE = 256 * 2**20
 """Bytes for the requests of one caller that are being handled. A request can outlive its connection."""
 REQUEST_SIZE = 2**18
@@ -42,9 +45,16 @@ class JsonHandler(web.RequestHandler):
 
     def json_body(self) -> dict[str, Any]:
         """Return the request body, which must be empty or a JSON object."""
+        return self._json_body
+
+    @cached_property
+    def _json_body(self) -> dict[str, Any]:
+        data = self.request.body or b"{}"
+        if sum(map(data.count, b",[{")) > MAX_JSON_VALUES:
+            raise RequestRejectedError(f"The request body has more than {MAX_JSON_VALUES:,} values. Send fewer.", 413)
         try:
-            body = json.loads(self.request.body or b"{}")
-        except ValueError as error:
+            body = json.loads(data)
+        except (ValueError, RecursionError) as error:
             raise RequestRejectedError(f"The request body is not JSON ({error}).") from None
         if not isinstance(body, dict):
             raise RequestRejectedError("The request body must be a JSON object.")

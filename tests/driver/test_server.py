@@ -43,6 +43,9 @@ class Zeros(ApiHandler):
 
     post = get
 
+    def put(self, _size):
+        self.json_body()
+
 
 class Connection:
     def __init__(self, reader, writer):
@@ -189,6 +192,15 @@ async def test_abandoned_requests_are_limited(api, monkeypatch):
     assert await (await api.connect("ada")).status(GET) == 200
     api.unblocked.set()
     assert await (await api.connect("eve")).status(GET) == 200
+
+
+@pytest.mark.parametrize(
+    ("body", "status"),
+    [(b"{}", 200), (b"[" * 100_000, 400), (b"[" + b"0," * 200_000 + b"0]", 413)],
+    ids=["empty", "deep", "wide"],
+)
+async def test_json_size_is_limited(api, body, status):
+    assert await (await api.connect("eve")).status(post(len(body)).replace(b"POST", b"PUT") + body) == status
 
 
 @pytest.mark.parametrize(
