@@ -1,9 +1,11 @@
 """Tests of the request/response channel over real sockets."""
 
 import asyncio
+import itertools
 import os
 import socket
 import sys
+import time
 from concurrent.futures import ThreadPoolExecutor
 from io import BytesIO
 
@@ -181,3 +183,20 @@ def test_descriptor_stays_with_its_frame(sockets, tmp_path):
         for fd in (request.fd, response.result().fd):
             assert os.path.sameopenfile(fd, file.fileno())
             os.close(fd)
+
+
+@pytest.mark.parametrize(("max_load", "expected"), [(0.25, [3.0, 3.0]), (1.0, [])])
+async def test_load_limit_pauses_after_messages(sockets, monkeypatch, max_load, expected):
+    pauses = []
+
+    async def record_pause(seconds):
+        pauses.append(seconds)
+
+    channel = AsyncChannel(*await asyncio.open_connection(sock=sockets[1]), Echo, "client")
+    sockets[0].sendall(b'{"op": "echo", "text": ""}\n' * 2)
+    sockets[0].close()
+    with monkeypatch.context() as patch:
+        patch.setattr(time, "thread_time", itertools.count().__next__)  # Each message takes one second.
+        patch.setattr(asyncio, "sleep", record_pause)
+        await channel.serve(max_load=max_load)
+    assert pauses == expected

@@ -52,3 +52,10 @@ async def test_carriage_return_ends_line():
     os.write(writer, b"a\rb\r\nc")
     os.close(writer)
     assert [line async for line in read_lines(os.fdopen(reader, "rb"))] == ["a", "b", "c"]
+
+
+@pytest.mark.sandbox
+def test_file_limit_is_below_that_of_router(tmp_path, monkeypatch):
+    sandbox = scheduler.choose_sandbox("auto", tmp_path / "home").with_work(tmp_path)
+    monkeypatch.setattr("resource.getrlimit", lambda kind: (1024, 4096))
+    assert sandbox.confinement.open_files == 2048

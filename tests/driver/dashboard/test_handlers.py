@@ -6,9 +6,15 @@ from unittest.mock import AsyncMock
 
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
-from tornado import httpclient, httpserver, netutil, web
+from tornado import httpclient, httpserver, netutil, web, websocket
 
-from computemesh.dashboard.bokeh_proxy import PLOT_LIST_ROUTE, PLOT_PAGE_ROUTE, TICKET_LIFETIME, PlotTickets
+from computemesh.dashboard.bokeh_proxy import (
+    PLOT_LIST_ROUTE,
+    PLOT_PAGE_ROUTE,
+    PLOT_SOCKET_ROUTE,
+    TICKET_LIFETIME,
+    PlotTickets,
+)
 from computemesh.driver.accounting.usage import Usage
 from computemesh.driver.api import metrics, plots, tasks
 from computemesh.driver.api.base import ApiHandler
@@ -33,6 +39,7 @@ class Api:
         services = {
             "auth": self.auth, "clusters": self.clusters, "processes": self.processes, "tickets": PlotTickets(),
             "nodes": SimpleNamespace(get_all=list), "usage": SimpleNamespace(total=Usage()),
+            "events": SimpleNamespace(subscribe=lambda callback: None),
         }  # fmt: skip
         routes = {
             "(task)": tasks.TaskQueryHandler,
@@ -44,6 +51,7 @@ class Api:
             "metrics": metrics.MetricsHandler,
             PLOT_LIST_ROUTE: plots.PlotListHandler,
             PLOT_PAGE_ROUTE: plots.DaskPlotHandler,
+            PLOT_SOCKET_ROUTE: plots.DaskPlotSocket,
         }
         handlers = [
             (f"{root}/{path}", handler, {**services, "use_session": bool(root)})
@@ -180,6 +188,35 @@ async def test_plots_are_sandboxed(api, tmp_path, monkeypatch):
 
     api.auth.check_not_revoked = revoked
     assert (await api.fetch("anonymous", f"ui/plots/{ticket}/individual-progress")).code == 401
+
+
+class GreetingPlot(websocket.WebSocketHandler):
+    def open(self):
+        self.write_message("data")
+
+
+async def test_open_plots_are_limited(api, tmp_path, monkeypatch):
+    async def open_plot(user):
+        url = f"{api.url.replace('http', 'ws')}/plots/e/individual-progress/ws"
+        return await websocket.websocket_connect(httpclient.HTTPRequest(url, headers={"user": user}))
+
+    monkeypatch.chdir(tmp_path)  # The path of a socket is limited to about 100 bytes.
+    monkeypatch.setattr(plots, "MAX_OPEN_PLOTS", 1)
+    api.eve.plots_socket, api.eve.responses["plots"] = "plots", {"plots": ["progress"]}
+    scheduler = httpserver.HTTPServer(web.Application([(r"/.*", GreetingPlot)]))
+    scheduler.add_socket(netutil.bind_unix_socket("plots"))
+    first, second, other = [await open_plot(user) for user in ("eve", "eve", "root")]
+    assert [await plot.read_message() for plot in (first, second, other)] == ["data", None, "data"]
+    assert "You have 1 open plots" in second.close_reason
+    for plot in (first, other):
+        plot.close()
+        await plot.read_message()
+    second.close()
+    third = await open_plot("eve")
+    assert await third.read_message() == "data"
+    third.close()
+    await third.read_message()
+    scheduler.stop()
 
 
 def test_ticket_expires():

@@ -17,7 +17,7 @@ from computemesh.driver.auth.ca import open_authority
 from computemesh.driver.environments.wheels import WheelStore
 from computemesh.environments.capture import CapturedEnvironment, upload_wheels
 from computemesh.environments.transfer import download_wheel, upload_wheel
-from computemesh.exceptions import DriverError, RequestRejectedError
+from computemesh.exceptions import AuthenticationError, DriverError, RequestRejectedError
 from computemesh.models.environment import EnvironmentSpec, Package
 from computemesh.net.api_client import DriverClient
 from computemesh.security.certificates import Role, create_csr, generate_key, key_pem
@@ -58,7 +58,7 @@ async def mesh(tmp_path):
     context = identities["driver"].server_context()
     server = httpserver.HTTPServer(web.Application(routes), ssl_options=context, max_body_size=10_000)
     server.add_sockets([listener])
-    yield SimpleNamespace(**identities, store=store, in_use=in_use, directory=tmp_path)
+    yield SimpleNamespace(**identities, auth=services["auth"], store=store, in_use=in_use, directory=tmp_path)
     server.stop()
     await server.close_all_connections()
 
@@ -129,6 +129,22 @@ async def test_interrupted_upload_frees_its_room(mesh, tmp_path):
         writer.transport.abort()
         await async_wait_for(lambda: not list(tmp_path.glob("wheels/incomplete/*")), "the upload to end")
         await upload(mesh, "alpha")
+
+
+async def test_revocation_during_upload(mesh, tmp_path):
+    def revoked(peer):
+        raise AuthenticationError("revoked")
+
+    host, port = mesh.ada.driver.split(":")
+    digest = hashlib.sha256(b"ab").hexdigest()
+    reader, writer = await asyncio.open_connection(host, port, ssl=mesh.ada.client_context([Role.DRIVER]))
+    writer.write(f"PUT /v1/wheels/{digest} HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\n\r\na".encode())
+    await async_wait_for(lambda: list(tmp_path.glob("wheels/incomplete/*")), "the upload to start")
+    mesh.auth.authenticate = revoked
+    writer.write(b"b")
+    assert (await reader.readline()).startswith(b"HTTP/1.1 401")
+    writer.transport.abort()
+    assert not mesh.store.contains("ada", digest)
 
 
 async def test_limit_removes_oldest_unused_wheel(mesh):
