@@ -36,6 +36,7 @@ import msgspec
 
 from computemesh.exceptions import ComputeMeshError
 from computemesh.protocol.base import Message
+from computemesh.protocol.codec import estimate_values
 
 logger = logging.getLogger(__name__)
 
@@ -242,8 +243,10 @@ class AsyncChannel(_BaseChannel):
         self._cost = 0.0
         """CPU seconds that the peer's messages have used since the last pause."""
 
-    async def request(self, message: Message, result_type: type[T], timeout: float | None = None) -> T:
-        """Send a request and return its result.
+    async def request(
+        self, message: Message, result_type: type[T], timeout: float | None = None, max_values: int | None = None
+    ) -> T:
+        """Send a request and return its result. A result with more than `max_values` JSON values is invalid.
 
         Raises
         ------
@@ -257,6 +260,8 @@ class AsyncChannel(_BaseChannel):
                 reply = await asyncio.wrap_future(future)
         start = time.thread_time()
         try:
+            if max_values is not None and estimate_values(bytes(reply.result)) > max_values:
+                raise PeerError(f"The response of the {self._peer} has more than {max_values:,} values.")
             return reply.decode(result_type)
         finally:
             self._cost += time.thread_time() - start

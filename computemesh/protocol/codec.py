@@ -51,6 +51,14 @@ def decode_known(data: bytes | str, message_types: Any) -> Any:
         raise
 
 
+def estimate_values(data: bytes) -> int:
+    """Return an upper bound for the number of nested values in JSON, without parsing it.
+
+    Parsing millions of small values takes seconds, and fifty times as much memory as the text.
+    """
+    return sum(map(data.count, b",[{"))
+
+
 def to_builtins(value: object) -> Any:
     """Convert a model to JSON-compatible built-in types."""
     return msgspec.to_builtins(value)

@@ -15,6 +15,7 @@ from tornado.httputil import HTTPServerRequest
 from computemesh.driver.auth.sessions import SessionStore
 from computemesh.driver.state.caller import Caller, set_caller
 from computemesh.exceptions import AuthenticationError, ComputeMeshError, RequestRejectedError
+from computemesh.protocol.codec import estimate_values
 from computemesh.security.certificates import Peer, Role, parse_peer
 
 if TYPE_CHECKING:
@@ -25,7 +26,6 @@ USER_ROLES = frozenset({Role.USER, Role.ADMIN})
 ADMIN_ROLES = frozenset({Role.ADMIN})
 MAX_BODY_SIZE = 8 * 2**20
 MAX_JSON_VALUES = 200_000
-"""Parsing millions of small values would block the event loop for seconds."""
 MAX_PENDING_SIZE = 256 * 2**20
 """Bytes for the requests of one caller that are being handled. A request can outlive its connection."""
 REQUEST_SIZE = 2**18
@@ -50,7 +50,7 @@ class JsonHandler(web.RequestHandler):
     @cached_property
     def _json_body(self) -> dict[str, Any]:
         data = self.request.body or b"{}"
-        if sum(map(data.count, b",[{")) > MAX_JSON_VALUES:
+        if estimate_values(data) > MAX_JSON_VALUES:
             raise RequestRejectedError(f"The request body has more than {MAX_JSON_VALUES:,} values. Send fewer.", 413)
         try:
             body = json.loads(data)

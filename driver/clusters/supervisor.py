@@ -34,6 +34,7 @@ STOP_GRACE_PERIOD = 5.0
 MIN_RESTART_DELAY, MAX_RESTART_DELAY = 0.5, 30.0
 STABLE_UPTIME = 30.0
 """The restart delay doubles if the scheduler exits within this many seconds, and is reset otherwise."""
+MAX_RESPONSE_VALUES = 500_000
 MAX_MESSAGE_SIZE = 16 * 2**20
 MAX_LOAD = 0.2
 """Fraction of the event loop's time that one scheduler's messages may use."""
@@ -92,7 +93,7 @@ class SchedulerSupervisor:
             raise RequestRejectedError("The scheduler is starting. Try again in a few seconds.", 503)
         self._check_backlog()
         try:
-            return await self._channel.request(request, dict[str, Any], timeout)
+            return await self._channel.request(request, dict[str, Any], timeout, MAX_RESPONSE_VALUES)
         except TimeoutError:
             raise RequestRejectedError(
                 f"The scheduler is busy and did not respond within {timeout:g} s. Try again.", 504

@@ -200,3 +200,13 @@ async def test_load_limit_pauses_after_messages(sockets, monkeypatch, max_load, 
         patch.setattr(asyncio, "sleep", record_pause)
         await channel.serve(max_load=max_load)
     assert pauses == expected
+
+
+async def test_response_with_too_many_values(sockets, server):
+    client = AsyncChannel(*await asyncio.open_connection(sock=sockets[0]), None, "server")
+    serving = asyncio.create_task(client.serve())
+    assert await client.request(Echo(",,"), str, max_values=2) == ",,"
+    with pytest.raises(PeerError, match="more than 2 values"):
+        await client.request(Echo(",[{"), str, max_values=2)
+    client.close()
+    await serving
