@@ -12,12 +12,11 @@ from urllib.parse import quote
 import click
 
 from computemesh.driver.cli.connection import connect, connect_as_admin
-from computemesh.models.libraries import LibraryOverview, LibraryState, NamedEnvironment, NodeLibrary, Rollout
-from computemesh.protocol.codec import from_builtins, to_builtins
 from computemesh.utils.cli_options import with_home, with_json
 from computemesh.utils.formatting import format_count
 
 if TYPE_CHECKING:
+    from computemesh.models.libraries import NodeLibrary
     from computemesh.net.api_client import DriverClient
 
 F = TypeVar("F", bound=Callable[..., None])
@@ -48,6 +47,7 @@ def create(name: str, file: Path, python: str, shared: bool, replace: bool, as_j
 
     from computemesh.environments.capture import upload_wheels
     from computemesh.environments.resolver import resolve_environment
+    from computemesh.protocol.codec import to_builtins
 
     driver = connect_as_admin(home) if shared else connect(home)
     driver.status()  # Fails before the slow steps if the mesh is unreachable.
@@ -68,6 +68,8 @@ def create(name: str, file: Path, python: str, shared: bool, replace: bool, as_j
 def list_environments(as_json: bool, home: Path | None) -> None:
     """List your environments and the shared ones."""
     from computemesh.driver.cli.tables import show_environments
+    from computemesh.models.libraries import NamedEnvironment
+    from computemesh.protocol.codec import from_builtins
 
     response = connect(home).get("/v1/environments")
     if as_json:
@@ -82,6 +84,9 @@ def list_environments(as_json: bool, home: Path | None) -> None:
 @with_home
 def show(name: str, as_json: bool, home: Path | None) -> None:
     """Print the packages of the environment NAME, in the format of a requirements file."""
+    from computemesh.models.libraries import NamedEnvironment
+    from computemesh.protocol.codec import from_builtins
+
     response = connect(home).get(_get_path(name))
     spec = from_builtins(response, NamedEnvironment).spec
     lines = [f"{item.name}=={item.version}{'  # uploaded' if item.wheel else ''}" for item in spec.packages]
@@ -143,6 +148,8 @@ def uninstall(wait: bool, as_json: bool, home: Path | None, **request: tuple[str
 def status(as_json: bool, home: Path | None) -> None:
     """Show the rollouts, the libraries of the nodes, and conflicts with your environments."""
     from computemesh.driver.cli.tables import show_libraries
+    from computemesh.models.libraries import LibraryOverview
+    from computemesh.protocol.codec import from_builtins
 
     response = connect(home).get("/v1/libraries")
     if as_json:
@@ -159,6 +166,8 @@ def _get_path(name: str) -> str:
 
 def _roll_out(action: str, request: dict[str, tuple[str, ...]], wait: bool, as_json: bool, home: Path | None) -> None:
     from computemesh.driver.cli.tables import show_node_libraries
+    from computemesh.models.libraries import LibraryState, Rollout
+    from computemesh.protocol.codec import from_builtins, to_builtins
 
     driver, pools, names = connect_as_admin(home), set(request["pools"]), set(request["nodes"])
     rollouts = from_builtins(driver.post(f"/v1/{action}-library", request), list[Rollout])
@@ -180,6 +189,9 @@ def _roll_out(action: str, request: dict[str, tuple[str, ...]], wait: bool, as_j
 def _wait_for_nodes(driver: DriverClient, names: set[str]) -> Sequence[NodeLibrary]:
     from rich.console import Console
     from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
+
+    from computemesh.models.libraries import LibraryOverview, LibraryState
+    from computemesh.protocol.codec import from_builtins
 
     console = Console(stderr=True)
     columns = TextColumn("Nodes"), BarColumn(), MofNCompleteColumn(), TextColumn("{task.description}", markup=False)

@@ -42,7 +42,7 @@ def test_help_is_complete_and_lightweight():
     code = (
         "import sys\nfrom click.testing import CliRunner\nfrom computemesh.cli import mesh\n"
         "print(CliRunner().invoke(mesh, ['--help']).output)\n"
-        "heavy = {'distributed', 'IPython', 'numpy', 'tornado', 'cryptography', 'rich', 'sqlalchemy'}\n"
+        "heavy = {'distributed', 'IPython', 'numpy', 'tornado', 'cryptography', 'rich', 'sqlalchemy', 'msgspec'}\n"
         "print('HEAVY', sorted(heavy & set(sys.modules)))"
     )
     result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
