@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import logging
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, Protocol
@@ -22,6 +23,7 @@ from computemesh.protocol.dashboard import Subscribe
 logger = logging.getLogger(__name__)
 
 MAX_TOPICS_PER_SUBSCRIBER = 20
+MAX_REQUEST_SIZE = 2**16
 
 
 class Subscriber:
@@ -106,7 +108,7 @@ class Broadcaster:
 
     def set_topics(self, subscriber: Subscriber, topics: Iterable[str]) -> None:
         """Replace a subscriber's topics, and send the cached message of each added topic."""
-        selected = frozenset(list(topics)[:MAX_TOPICS_PER_SUBSCRIBER])
+        selected = frozenset(itertools.islice(topics, MAX_TOPICS_PER_SUBSCRIBER))
         new, subscriber.topics = selected - subscriber.topics, selected
         self._drop_unused_topics()
         for topic in sorted(new & self._latest.keys()):
@@ -147,6 +149,11 @@ class DashboardSocket(websocket.WebSocketHandler):
         """Store the source that all connections share."""
         self._upstream = upstream
         self._subscriber: Subscriber | None = None
+
+    @property
+    def max_message_size(self) -> int:
+        """The largest `Subscribe` request, in bytes after decompression."""
+        return MAX_REQUEST_SIZE
 
     def get_compression_options(self) -> dict[str, Any]:
         """Enable compression with the default options."""
