@@ -7,11 +7,13 @@ from __future__ import annotations
 
 import logging
 import time
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from computemesh.driver.accounting.usage import UsageStore
 from computemesh.driver.allocation.service import AllocationService
+from computemesh.driver.auth.tokens import RateLimiter
+from computemesh.driver.clusters.cluster import MAX_EVENT_SIZE, MAX_EVENTS_PER_MINUTE
 from computemesh.driver.clusters.service import ClusterService
 from computemesh.driver.environments.libraries import LibraryService
 from computemesh.driver.nodes.policy import AdminPolicy
@@ -58,6 +60,7 @@ class AgentService:
     policy: AdminPolicy
     versions: Versions
     libraries: LibraryService
+    _event_limiter: RateLimiter = field(default_factory=lambda: RateLimiter(MAX_EVENTS_PER_MINUTE), init=False)
 
     def connect(self, name: str, hello: Hello, connection: AgentConnection) -> None:
         """Admit an agent.
@@ -162,7 +165,9 @@ class AgentService:
         data = event.data if kind == event.kind else {**event.data, "reported_kind": event.kind}
         text = f"{name}: {event.text}"
         if "cluster" not in data:
-            self.events.record(kind, text, name, **data)
+            if self._event_limiter.acquire(name, time.monotonic()):
+                details = data if len(repr(data)) <= MAX_EVENT_SIZE else {}
+                self.events.record(kind, text[:MAX_EVENT_SIZE], name, **details)
         elif (cluster := self.clusters.find(str(data["cluster"]))) is not None and name in cluster.allocations:
             cluster.record_untrusted_event(kind, text, name, data)
             if kind == WORKER_DIED and data.get("worker") and data.get("reason"):

@@ -17,7 +17,7 @@ from computemesh.driver.state.model import JournalRecord
 from computemesh.exceptions import ComputeMeshError, RequestRejectedError
 from computemesh.protocol.agent import AgentToDriver, Hello, HelloHeader, Leave, Leaving, PolicyUpdate
 from computemesh.protocol.base import PROTOCOL_VERSION, Message
-from computemesh.protocol.codec import decode_known, encode
+from computemesh.protocol.codec import decode_known, encode, estimate_values
 from computemesh.security.certificates import Role
 from computemesh.versions import format_protocol_mismatch
 
@@ -26,6 +26,7 @@ logger = logging.getLogger(__name__)
 CLOSE_REJECTED = 4403
 """Close code whose reason the client shows to its user."""
 PING_INTERVAL = 10.0
+MAX_AGENT_VALUES = 500_000
 
 
 class AuthenticatedSocket(websocket.WebSocketHandler, ApiHandler):
@@ -109,6 +110,8 @@ class AgentSocket(AuthenticatedSocket):
     def on_message(self, message: str | bytes) -> None:
         """Handle a message. An invalid message closes the connection."""
         try:
+            if estimate_values(message.encode() if isinstance(message, str) else message) > MAX_AGENT_VALUES:
+                raise RequestRejectedError(f"A message has more than {MAX_AGENT_VALUES:,} values.")
             if self._incarnation is None:
                 self._check_protocol(message)
             self._dispatch(decode_known(message, AgentToDriver))

@@ -1,12 +1,14 @@
 """The driver's handling of agent connections and messages."""
 
 import datetime
+from types import SimpleNamespace
 from unittest.mock import Mock
 
 import dask
 import pytest
 
 from computemesh.driver.app import ListenConfig, create_driver
+from computemesh.driver.clusters.cluster import MAX_EVENT_SIZE, MAX_EVENTS_PER_MINUTE
 from computemesh.exceptions import RequestRejectedError
 from computemesh.models.node import HarvestState, NodeInfo, Sample
 from computemesh.protocol.agent import Heartbeat, Hello
@@ -65,3 +67,15 @@ async def test_oversized_counters_rejected(driver):
     with pytest.raises(RequestRejectedError, match="out of range"):
         driver.agents.handle_message("desk", Heartbeat(sequence=1, samples=(Sample(0.0, sequence=2**63),)))
     driver.usage.flush()
+
+
+async def test_node_events_are_limited(driver, monkeypatch):
+    connect(driver)
+    monkeypatch.setattr("computemesh.driver.agents.time", SimpleNamespace(monotonic=lambda: 0.0))
+    before = driver.events.last_sequence
+    event = NodeEvent(kind="future-kind", text="x" * 10**5, data={"detail": "x" * 10**5})
+    for _ in range(MAX_EVENTS_PER_MINUTE + 1):
+        driver.agents.handle_message("desk", event)
+    assert driver.events.last_sequence - before == MAX_EVENTS_PER_MINUTE
+    [record] = driver.events.newest(1, "desk")
+    assert (len(record.text), record.data) == (MAX_EVENT_SIZE, {})
