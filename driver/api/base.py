@@ -8,6 +8,7 @@ from collections import Counter
 from functools import cached_property
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, ClassVar
+from weakref import WeakValueDictionary
 
 from tornado import web
 from tornado.httputil import HTTPServerRequest
@@ -108,6 +109,7 @@ class ApiHandler(JsonHandler):
     allowed_roles: ClassVar[frozenset[Role] | None] = USER_ROLES
     """None allows anonymous access."""
     _pending_sizes: ClassVar[Counter[str]] = Counter()
+    _locks: ClassVar[WeakValueDictionary[tuple[type[ApiHandler], str], asyncio.Lock]] = WeakValueDictionary()
 
     def initialize(self, auth: AuthService, use_session: bool = False, **services: object) -> None:
         """Store the services. If `use_session` is set, a session cookie replaces the client certificate."""
@@ -128,16 +130,21 @@ class ApiHandler(JsonHandler):
             )
         if self.request.method != "GET":
             self.auth.check_change_rate(self.peer)
-        self.reserve_memory(REQUEST_SIZE + len(self.request.body))
+        self.reserve_memory()
 
-    def reserve_memory(self, size: int) -> None:
-        """Charge the caller for `size` bytes until the handler returns. Reject the request if they exceed the limit."""
-        name, sizes = self.peer.name, self._pending_sizes
+    def reserve_memory(self) -> None:
+        """Charge the caller for this request until the handler returns. Reject it above `MAX_PENDING_SIZE`."""
+        name, sizes, size = self.peer.name, self._pending_sizes, REQUEST_SIZE + len(self.request.body)
         if sizes[name] + size > MAX_PENDING_SIZE:
             raise RequestRejectedError(f"{name} has too many requests in progress. Try again in a minute.", 429)
         if (task := asyncio.current_task()) is not None:  # Tornado runs each handler in its own task.
             sizes[name] += size
             task.add_done_callback(lambda _task: sizes.subtract({name: size}))
+
+    @property
+    def caller_lock(self) -> asyncio.Lock:
+        """A lock for the caller's requests to this handler class. Hold it while building a large response."""
+        return self._locks.setdefault((type(self), self.peer.name), asyncio.Lock())
 
     @property
     def remote_ip(self) -> str:

@@ -35,7 +35,7 @@ class EventsHandler(ApiHandler):
         if self.get_query_argument("follow", "") == "1":
             await self._stream(count, node)
         else:
-            self.write_json(await _search(self.events, count, RecordFilter(node=node), self.peer))
+            self.write_json(await _search(self, count, RecordFilter(node=node)))
 
     def on_connection_close(self) -> None:
         """Stop streaming when the client disconnects."""
@@ -64,7 +64,7 @@ class EventsHandler(ApiHandler):
         try:
             # Records that are written during the query arrive through the subscription.
             history = RecordFilter(node=node, before=self.events.last_sequence + 1)
-            for event in await _search(self.events, count, history, self.peer):
+            for event in await _search(self, count, history):
                 self.write(json.dumps(event) + "\n")
             while self._streaming:
                 self._wakeup.clear()
@@ -97,12 +97,13 @@ class AuditHandler(ApiHandler):
             raise RequestRejectedError(f"Invalid since={since}. Use a duration such as 30min, 24h or 7d.") from None
         selection = RecordFilter(node, user, kind, start, self.get_int_argument("before", 0, 2**63 - 1), audit=True)
         count = self.get_int_argument("count", 100, MAX_COUNT)
-        self.write_json(await _search(self.events, count, selection, self.peer))
+        self.write_json(await _search(self, count, selection))
 
 
-async def _search(events: EventLog, count: int, selection: RecordFilter, peer: Peer) -> list[dict[str, Any]]:
-    records = await events.search(count, selection)
-    return await asyncio.to_thread(serialize_events, records, peer)
+async def _search(handler: EventsHandler | AuditHandler, count: int, selection: RecordFilter) -> list[dict[str, Any]]:
+    async with handler.caller_lock:
+        records = await handler.events.search(count, selection)
+        return await asyncio.to_thread(serialize_events, records, handler.peer)
 
 
 def serialize_events(records: Iterable[JournalRecord], peer: Peer) -> list[dict[str, Any]]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import ClassVar
 
-from computemesh.dashboard.bokeh_proxy import MAX_MESSAGE_SIZE, PlotServer, PlotSocket, PlotTickets, proxy_request
+from computemesh.dashboard.bokeh_proxy import PlotServer, PlotSocket, PlotTickets, proxy_request
 from computemesh.driver.api.base import ApiHandler
 from computemesh.driver.api.tasks import SchedulerProxyHandler
 from computemesh.driver.api.websockets import UserSocket
@@ -54,6 +54,7 @@ class PlotHandler(ApiHandler):
             peer, name = self.tickets.resolve(self.path_args[0])
             self.peer = self.auth.check_not_revoked(peer)
             self.use_session = False  # A sandboxed page has no cookie that the WebSocket could check again.
+            self.reserve_memory()
         else:
             super().prepare()
             name = self.path_args[0]
@@ -70,8 +71,9 @@ class DaskPlotHandler(PlotHandler):
 
     async def get(self, _cluster: str, path: str) -> None:
         """Return a page or file."""
-        self.reserve_memory(MAX_MESSAGE_SIZE + len(self.request.body))
-        await proxy_request(self, await self.plots(), path)
+        server = await self.plots()
+        async with self.caller_lock:
+            await proxy_request(self, server, path)
 
 
 class DaskPlotSocket(PlotSocket, UserSocket, PlotHandler):

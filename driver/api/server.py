@@ -1,4 +1,4 @@
-"""The driver's HTTPS server, which keeps one client from using up the driver's memory or time.
+"""The driver's HTTPS server, which keeps one client from using up the driver's memory or CPU time.
 
 A *client* is the name in a certificate. Connections without a certificate are grouped by source address. These include
 browsers, and all connections until their TLS handshake is complete.
@@ -6,9 +6,9 @@ browsers, and all connections until their TLS handshake is complete.
 Memory
     Each named client has a budget for its connections and their buffers. All other clients share one budget. If a
     budget is exceeded, the server closes connections of the client that uses the most.
-Time
-    Each client gets one read per iteration of the event loop. Its connections take turns. A flood of requests from
-    one client therefore delays a heartbeat by about one request. HTTP pipelining is not supported.
+CPU time
+    Each client gets one read per iteration of the event loop. Its connections take turns. Other clients therefore do
+    not wait for all requests of a flood. TLS handshakes take no turns. HTTP pipelining is not supported.
 """
 
 from __future__ import annotations
@@ -34,6 +34,8 @@ logger = logging.getLogger(__name__)
 IDLE_TIMEOUT, BODY_TIMEOUT = 60.0, 300.0
 """Seconds for a client to send the headers and the body of a request."""
 MAX_HEADER_SIZE = 2**16
+MAX_HEADER_FIELDS = 200
+"""Headers and query arguments of one request. Each uses about 200 bytes after parsing, however short it is."""
 CLIENT_BUDGET, ANONYMOUS_BUDGET = 128 * 2**20, 256 * 2**20
 """Bytes for one named client, and for all other clients together."""
 CONNECTION_SIZE = 2**17
@@ -55,13 +57,13 @@ class _Client:
     def __init__(self, name: str) -> None:
         self.name = name
         self.size = 0
-        self.streams: dict[_Stream, int] = {}
+        self.streams: dict[ClientStream, int] = {}
         """The bytes that each connection is charged, oldest connection first."""
-        self._waiting: dict[_Stream, None] = {}
-        self._next_reader: _Stream | None = None
+        self._waiting: dict[ClientStream, None] = {}
+        self._next_reader: ClientStream | None = None
         self._idle = True
 
-    def acquire_turn(self, stream: _Stream) -> bool:
+    def acquire_turn(self, stream: ClientStream) -> bool:
         """Return whether `stream` may read now. Otherwise add it to the queue."""
         if self._idle:
             self._start_turn(stream)
@@ -71,7 +73,14 @@ class _Client:
         self._waiting[stream] = None
         return False
 
-    def _start_turn(self, stream: _Stream) -> None:
+    def remove(self, stream: ClientStream) -> int:
+        """Remove a connection, and return the bytes that it was charged."""
+        self._waiting.pop(stream, None)
+        size = self.streams.pop(stream)
+        self.size -= size
+        return size
+
+    def _start_turn(self, stream: ClientStream) -> None:
         self._idle, self._next_reader = False, stream
         self._waiting.pop(stream, None)
         asyncio.get_running_loop().call_soon(self._end_turn)
@@ -91,7 +100,7 @@ class _Budget:
         self._enforcing = False
         self._warn_after = 0.0
 
-    def charge(self, name: str, stream: _Stream, size: int) -> None:
+    def charge(self, name: str, stream: ClientStream, size: int) -> None:
         """Set the bytes that a connection of the client `name` uses."""
         if name not in self.clients:
             self.clients[name] = _Client(name)
@@ -105,12 +114,10 @@ class _Budget:
             # Tornado does not expect a stream to close in the middle of a read or write.
             asyncio.get_running_loop().call_soon(self._enforce)
 
-    def release(self, name: str, stream: _Stream) -> None:
+    def release(self, name: str, stream: ClientStream) -> None:
         """Stop charging for a connection."""
         client = self.clients[name]
-        size = client.streams.pop(stream)
-        client.size -= size
-        self._size -= size
+        self._size -= client.remove(stream)
         if not client.streams:
             del self.clients[name]
 
@@ -126,7 +133,7 @@ class _Budget:
                     len(client.streams),
                     client.size // 10**6,
                 )
-            # Rounding makes this the oldest connection unless another has a large buffer.
+            # Sizes are rounded down. Among equal sizes, the oldest connection is closed.
             stream, _ = max(client.streams.items(), key=lambda item: item[1] // CONNECTION_SIZE)
             stream.close()
 
@@ -145,7 +152,7 @@ class _Budgets:
         return self._named[name]
 
 
-class _Stream(iostream.SSLIOStream):
+class ClientStream(iostream.SSLIOStream):
     """A connection that is charged to its client."""
 
     def __init__(self, sock: ssl.SSLSocket, address: str, budgets: _Budgets) -> None:
@@ -155,6 +162,12 @@ class _Stream(iostream.SSLIOStream):
         self._identified = False
         self._received = self._unsent = 0
         self._allowed_requests = 1
+        """Requests that may start before the next read from the socket."""
+        self._update_charge()
+
+    def release_received(self) -> None:
+        """Stop charging for the data received so far, which is no longer in memory."""
+        self._received = 0
         self._update_charge()
 
     def read_until_regex(self, regex: bytes, max_bytes: int | None = None) -> Awaitable[bytes]:
@@ -164,29 +177,38 @@ class _Stream(iostream.SSLIOStream):
             self.close()
             raise iostream.StreamClosedError
         self._allowed_requests -= 1
-        self._received = 0
-        self._update_charge()
-        return super().read_until_regex(regex, max_bytes)
+        self.release_received()
+        return self._check_headers(super().read_until_regex(regex, max_bytes))
+
+    async def _check_headers(self, read: Awaitable[bytes]) -> bytes:
+        headers = await read
+        if headers.count(b"\n") + headers.count(b"&") > MAX_HEADER_FIELDS:
+            self.close()
+            raise iostream.StreamClosedError
+        return headers
 
     def read_from_fd(self, buf: bytearray | memoryview) -> int | None:
+        """Read from the socket if it is this connection's turn."""
         if not self._identified:
             self._identify()
         if not self._budget.clients[self._client_name].acquire_turn(self):
             return None  # The socket stays readable, so the event loop tries again.
         if size := super().read_from_fd(buf):
             self._allowed_requests = 2  # Tornado can read a request before it asks for its headers.
-            # A WebSocket or an upload receives more in total, but holds no more than this at a time.
+            # A WebSocket receives more in total, but holds no more than this at a time.
             self._received = min(self._received + size, MAX_BODY_SIZE)
             self._update_charge()
         return size
 
     def write(self, data: bytes | memoryview) -> asyncio.Future[None]:
+        """Buffer `data`, and charge for it until it is sent."""
         self._unsent += len(data)
         future = super().write(data)
         self._update_charge()
         return future
 
     def write_to_fd(self, data: memoryview) -> int:
+        """Send buffered data, and stop charging for it."""
         try:
             size = super().write_to_fd(data)
         finally:
@@ -196,6 +218,7 @@ class _Stream(iostream.SSLIOStream):
         return size
 
     def close_fd(self) -> None:
+        """Close the socket, and stop charging for the connection."""
         self._budget.release(self._client_name, self)
         super().close_fd()
 
@@ -244,4 +267,4 @@ class ApiServer(HTTPServer):
         except OSError:  # The client has already closed the connection.
             sock.close()
         else:
-            super().handle_stream(_Stream(tls, address[0], self._budgets), address)
+            super().handle_stream(ClientStream(tls, address[0], self._budgets), address)

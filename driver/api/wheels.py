@@ -9,6 +9,7 @@ from typing import ClassVar
 from tornado import http1connection, iostream, web
 
 from computemesh.driver.api.base import ApiHandler
+from computemesh.driver.api.server import ClientStream
 from computemesh.driver.environments.wheels import MIN_CHARGED_SIZE, WheelStore, WheelUpload
 from computemesh.environments.compatibility import MAX_PACKAGES
 from computemesh.environments.transfer import CHUNK_SIZE
@@ -57,6 +58,8 @@ class WheelUploadHandler(ApiHandler):
 
     def data_received(self, chunk: bytes) -> None:
         """Write a part of the wheel. After an error the rest is discarded, so that the caller gets the response."""
+        if isinstance(stream := getattr(self.request.connection, "stream", None), ClientStream):
+            stream.release_received()
         if self._upload is not None and self._error is None:
             try:
                 self._upload.write(chunk)

@@ -38,6 +38,10 @@ class Zeros(ApiHandler):
         self.handled.append(self.peer.name)
         if size == "blocked":
             await self.unblocked.wait()
+        elif size == "locked":
+            async with self.caller_lock:
+                self.locked.append(self.peer.name)
+                await self.unblocked.wait()
         else:
             self.finish(bytes(int(size)))
 
@@ -82,6 +86,7 @@ async def api(tmp_path, monkeypatch, request):
     services = {
         "auth": SimpleNamespace(authenticate=lambda peer: peer, check_change_rate=lambda peer: None),
         "handled": [],
+        "locked": [],
         "unblocked": asyncio.Event(),
     }
     application = web.Application([("/socket", websocket.WebSocketHandler), (r"/(\w+)", Zeros, services)])
@@ -180,6 +185,39 @@ async def test_slow_body_times_out(api):
     connection = await api.connect("eve")
     connection.writer.write(post(1))
     assert await connection.read_until_closed() == 0
+
+
+@pytest.mark.parametrize(
+    "headers",
+    [b"/0?" + b"a&" * 200 + b" HTTP/1.1\r\n", b"/0 HTTP/1.1\r\n" + b"a: b\r\n" * 200],
+    ids=["query", "headers"],
+)
+async def test_header_fields_are_limited(api, headers):
+    connection = await api.connect("eve")
+    connection.writer.write(b"GET " + headers + b"Host: driver\r\n\r\n")
+    assert await connection.read_until_closed() == 0
+
+
+async def test_lock_is_per_caller(api):
+    for name in ("eve", "eve", "ada"):
+        (await api.connect(name)).writer.write(post(0, "/locked"))
+    await async_wait_for(lambda: len(api.handled) == 3)
+    assert sorted(api.locked) == ["ada", "eve"]
+    api.unblocked.set()
+    await async_wait_for(lambda: len(api.locked) == 3)
+
+
+async def test_closed_connections_leave_queue():
+    budget = server._Budget(MB)
+    streams = [object() for _ in range(4)]
+    for stream in streams:
+        budget.charge("eve", stream, 1)
+    client = budget.clients["eve"]
+    assert [client.acquire_turn(stream) for stream in streams] == [True, False, False, False]
+    for stream in streams[1:3]:
+        budget.release("eve", stream)
+    await asyncio.sleep(0)
+    assert client.acquire_turn(streams[3])
 
 
 async def test_abandoned_requests_are_limited(api, monkeypatch):

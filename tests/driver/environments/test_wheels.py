@@ -10,8 +10,9 @@ from types import SimpleNamespace
 
 import dask
 import pytest
-from tornado import httpserver, netutil, web
+from tornado import netutil, web
 
+from computemesh.driver.api import server
 from computemesh.driver.api.wheels import MissingWheelsHandler, WheelDownloadHandler, WheelUploadHandler
 from computemesh.driver.auth.ca import open_authority
 from computemesh.driver.environments.wheels import WheelStore
@@ -29,7 +30,9 @@ SIZE = 300_000
 
 
 @pytest.fixture
-async def mesh(tmp_path):
+async def mesh(tmp_path, monkeypatch):
+    monkeypatch.setattr(server, "MAX_BODY_SIZE", SIZE - 1)
+    monkeypatch.setattr(server, "CLIENT_BUDGET", server.CONNECTION_SIZE * 2 + SIZE // 2)
     now = datetime.datetime.now(datetime.UTC)
     authority = open_authority(tmp_path / "ca", now)
     (listener,) = netutil.bind_sockets(0, "127.0.0.1")
@@ -56,11 +59,11 @@ async def mesh(tmp_path):
         ),
     ]
     context = identities["driver"].server_context()
-    server = httpserver.HTTPServer(web.Application(routes), ssl_options=context, max_body_size=10_000)
-    server.add_sockets([listener])
+    https = server.ApiServer(web.Application(routes), context)
+    https.add_sockets([listener])
     yield SimpleNamespace(**identities, auth=services["auth"], store=store, in_use=in_use, directory=tmp_path)
-    server.stop()
-    await server.close_all_connections()
+    https.stop()
+    await https.close_all_connections()
 
 
 def create_environment(directory, *names):
