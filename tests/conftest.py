@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import logging
 import signal
 import tempfile
 from collections.abc import Generator, Iterator
@@ -78,6 +79,13 @@ def freeze_gc() -> None:
     """Exclude imported objects from garbage collection, which IPython forces twice per test with a shell."""
     gc.collect()
     gc.freeze()
+
+
+@pytest.fixture
+def caplog(caplog: pytest.LogCaptureFixture) -> pytest.LogCaptureFixture:
+    """Undo the ``silence_logs`` of a shared `LocalCluster`, which also raises the level of pytest's handler."""
+    caplog.handler.setLevel(logging.NOTSET)
+    return caplog
 
 
 @pytest.fixture(autouse=True)
