@@ -31,7 +31,7 @@ class DirectClient:
         handler = QuotasHandler.__new__(QuotasHandler)
         cluster = Mock(describe=lambda: ClusterInfo("c1", "ann", slots=3, demand=40))
         handler.events, handler.clusters = self.events, Mock(list=lambda user: [cluster] * (user == "ann"))
-        handler.peer, handler.request = Mock(role=self.role), Mock(body=json.dumps(body))
+        handler.peer, handler.request = Mock(role=self.role), Mock(body=json.dumps(body).encode())
         handler.peer.name = self.user
         handler.write_json, handler.get_query_arguments = Mock(), parse_qs(query).get
         getattr(handler, method)(*map(unquote, path.split("/")[3:]))
