@@ -5,9 +5,9 @@
     python3 bootstrap.py docs [ARGS]      build the documentation into build/docs; ARGS go to Sphinx
     python3 bootstrap.py test [ARGS]      lint, check types and run the default tests; ARGS go to pytest
     python3 bootstrap.py test-all         the same, followed by every tier
-    python3 bootstrap.py test-TIER [ARGS] one tier: e2e, packaging, browser, netns, criu or chaos
+    python3 bootstrap.py test-TIER [ARGS] one tier: e2e, packaging, browser, netns, workspace, criu or chaos
     python3 bootstrap.py test-dask-newest a selection of tests with the newest Dask, in a second environment
-    python3 bootstrap.py test-components  one short test each of the sandbox, CRIU, the browser and a network fault
+    python3 bootstrap.py test-components  one short test each of the sandbox, CRIU, the browser, a network fault and FUSE
     python3 bootstrap.py system-packages  install the system packages without which default tests are skipped
     python3 bootstrap.py benchmarks       run every benchmark at full length
     python3 bootstrap.py lock [ARGS]      update requirements.lock; ARGS such as --upgrade go to uv
@@ -34,7 +34,7 @@ UV_VERSION = "0.13.15"
 SOURCES = ["computemesh", "scheduler_plugin", "driver", "node_agent", "kernel", "jupyterlab_ext"]
 BENCHMARKS = (
     "startup cell overhead makespan notebook batch owner_reaction owner_impact node_loss straggler "
-    "failure_detection churn migration checkpoint dashboard tenancy environments"
+    "failure_detection churn migration checkpoint dashboard tenancy environments workspace"
 ).split()
 
 # The Debian package of each program or library that tests use.
@@ -45,6 +45,7 @@ DEBIAN_PACKAGES = {
     "dbus-daemon": "dbus-daemon",
     "ip": "iproute2",
     "libatomic.so.1": "libatomic1",
+    "libfuse3.so.3": "fuse3",
     "libseccomp.so.2": "libseccomp2",
     "libXss.so.1": "libxss1",
     "msiinfo": "msitools",
@@ -63,10 +64,11 @@ TIERS = {
     "packaging": SANDBOX + ["curl", "libatomic.so.1", "wixl", "msiinfo", "systemd-analyze"],
     "browser": SANDBOX + BROWSER,
     "netns": SANDBOX + ["ip"],
-    "criu": SANDBOX + BROWSER + ["ip"],
+    "workspace": SANDBOX + ["libfuse3.so.3"],
+    "criu": SANDBOX + BROWSER + ["ip", "libfuse3.so.3"],
     "chaos": SANDBOX + ["ip"],
 }
-ROOT_TIERS = ("netns", "criu", "chaos")
+ROOT_TIERS = ("netns", "workspace", "criu", "chaos")
 CRIU_TIERS = ("criu", "chaos")
 # The tests of one file share their cluster. One test of any other tier can keep two cores busy by itself.
 PARALLEL_TIERS = ("default", "e2e")
@@ -360,7 +362,8 @@ def main(command="demo", *arguments):
         install("benchmarks")
         return max(abs(run_python(["-m", "benchmarks", name] + arguments)) for name in BENCHMARKS)
     if command == "lock":
-        options = "--all-extras --group clone --universal --python-version 3.11 --generate-hashes --no-annotate".split()
+        options = "--all-extras --group clone --group scenarios --universal --python-version 3.11".split()
+        options += ["--generate-hashes", "--no-annotate"]
         output = ["--custom-compile-command", "make lock", "--output-file", LOCK]
         run_checked(
             [find_uv(), "pip", "compile", "pyproject.toml"] + options + output + arguments, "resolve dependencies"

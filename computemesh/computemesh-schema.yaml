@@ -125,6 +125,11 @@ properties:
             type: [string, number]
             format: duration
             exclusiveMinimum: 0
+          client-grace-period:
+            description: Time for which a cluster waits for an unreachable client.
+            type: [string, number]
+            format: duration
+            minimum: 0
           scheduler-memory:
             description: >-
               Memory limit of each scheduler. A scheduler that exceeds it is restarted. It also applies to each
@@ -425,6 +430,34 @@ properties:
             type: [string, number]
             format: duration
             exclusiveMinimum: 0
+      workspace:
+        description: The directories that a client shares with its cluster. The client reads them when it connects.
+        type: object
+        properties:
+          enabled:
+            description: Whether tasks run in the client's working directory. If false, they run in scratch directories that are discarded.
+            type: boolean
+          root:
+            description: The project directory. By default, the nearest directory that contains `.meshignore`, `.git` or `pyproject.toml`, or else the working directory. A home directory is shared only if it is named here.
+            type: string
+          directories:
+            description: Further directories to share.
+            type: [array, string]
+            items: {type: string}
+          read-only-directories:
+            description: Further directories that tasks can only read.
+            type: [array, string]
+            items: {type: string}
+          read-only:
+            description: Whether all shared directories are read-only.
+            type: boolean
+          exclude:
+            description: Paths to hide, in the syntax of `.gitignore`. They apply after those in `.meshignore`.
+            type: [array, string]
+            items: {type: string}
+          protect-sources:
+            description: Whether existing source files and notebooks are read-only for tasks.
+            type: boolean
       checkpoints:
         description: >-
           Storage of checkpoints (`mesh.checkpoint`, `mesh.resume`) and process snapshots, read on each node.
@@ -472,6 +505,9 @@ properties:
             type: [string, number]
             format: duration
             exclusiveMinimum: 0
+          redirect-client:
+            description: Whether `Client()` and `get_client()` use the mesh while the IPython extension is loaded.
+            type: boolean
           progress-after:
             description: Delay before a running cell shows its progress. -1 disables the progress display.
             type: [string, number]

@@ -24,6 +24,7 @@ computemesh:
     warm-workers: 4
     grace-period: 2 minutes
     certificate-lifetime: 1 day
+    client-grace-period: 1 hour
     scheduler-memory: 4 GB
     allow-unsandboxed: false
   pools: {}
@@ -90,6 +91,14 @@ computemesh:
     index-url: ""
     cache-size: 20 GB
     build-timeout: 1 hour
+  workspace:
+    enabled: true
+    root: ""
+    directories: []
+    read-only-directories: []
+    read-only: false
+    exclude: []
+    protect-sources: true
   checkpoints:
     url: ""
     quota: 2 GB
@@ -100,6 +109,7 @@ computemesh:
     retries: 0
   notebook:
     connect-timeout: 2 s
+    redirect-client: true
     progress-after: 2 s
     max-input-size: 100 MB
     upload-cache-size: 1 GB

@@ -14,6 +14,7 @@
     ├── AgentNotRunningError
     ├── JobNotFoundError
     ├── SerializationError
+    ├── WorkspaceError
     ├── TaskInterruptedError
     ├── TaskDiedError
     ├── QuorumError
@@ -84,6 +85,13 @@ class JobNotFoundError(ComputeMeshError, LookupError):
 
 class SerializationError(ComputeMeshError, TypeError):
     """A variable, function or file cannot be sent to a node."""
+
+
+class WorkspaceError(ComputeMeshError):
+    """A task used a path of the client that its node cannot access.
+
+    This is not an `OSError`, because some libraries treat those as a missing file and continue with wrong data.
+    """
 
 
 class TaskInterruptedError(ComputeMeshError):

@@ -40,6 +40,7 @@ from computemesh.node_agent.platforms.processes import KILL, become_subreaper, k
 from computemesh.node_agent.resources.capacity import Capacity, apply_policy
 from computemesh.node_agent.resources.manager import ResourceManager
 from computemesh.node_agent.status import StatusSnapshot
+from computemesh.node_agent.workspace.support import WorkspaceSupport
 from computemesh.protocol import agent as messages
 from computemesh.protocol.base import Message, NodeEvent
 from computemesh.sandbox.layers import Sandbox
@@ -322,7 +323,8 @@ def create_agent(
     )
     sandboxes = SandboxFactory(config.sandbox, config.home / "node" / "user-ids.json")
     environments = default_directory(config.home)
-    allocations = AllocationManager(resources, sandboxes, environments, info.cuda, hooks, random)
+    workspaces = WorkspaceSupport(resources.node, config.home)
+    allocations = AllocationManager(resources, sandboxes, environments, info.cuda, hooks, random, workspaces)
     migration = MigrationIntegration(identity, resources, allocations, environments, send, random)
     activity = ActivityMonitor(
         [] if dedicated else [*desktop.open_activity_sources(), resources.bandwidth.detect_owner_traffic]

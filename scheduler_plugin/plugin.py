@@ -154,7 +154,12 @@ class MeshPlugin(SchedulerPlugin):
                 lifecycle.preemption.before_worker_removal,  # Counts the remaining tasks as failed.
             ),
             before_task_finished=(duplicates.drop_if_cancelled, recovery.quorum.hold_result, duplicates.promote_winner),
-            before_task_erred=(duplicates.drop_if_cancelled, duplicates.consume_error, recovery.failures.record_error),
+            before_task_erred=(
+                duplicates.drop_if_cancelled,
+                duplicates.consume_error,
+                recovery.workspace.prepare_retry,
+                recovery.failures.record_error,
+            ),
             before_reschedule=(duplicates.consume_reschedule,),
             before_graph=(self.jobs.record_source,),
             before_status_report=(lifecycle.eligibility.record_status,),

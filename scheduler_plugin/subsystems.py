@@ -45,6 +45,7 @@ from computemesh.scheduler_plugin.recovery.result_replication import (
     ResultReplicator,
 )
 from computemesh.scheduler_plugin.recovery.speculation import SpeculationConfig, SpeculationPolicy
+from computemesh.scheduler_plugin.recovery.workspace import WorkspaceRetry
 from computemesh.scheduler_plugin.workers.drain import NodeDrainer
 from computemesh.scheduler_plugin.workers.eligibility import EligibilityFilter
 from computemesh.scheduler_plugin.workers.external import HeartbeatReader
@@ -157,6 +158,7 @@ class RecoverySubsystem:
             adapter, registry, policy.sample_workers, self._get_resumable_duplicates, report, self.record_resume
         )
         self.replicator = ResultReplicator(adapter, registry, policy, ReplicationConfig.from_config())
+        self.workspace = WorkspaceRetry(scheduler, registry, placement.queue)
 
         replicas = ReplicaPlacement(scheduler, registry, self.duplicates, self.replicator)
         adapter.override_replica_placement(replicas.find_recipient, replicas.find_dropper)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import logging
+import os
 import signal
 import tempfile
 from collections.abc import Generator, Iterator
@@ -20,6 +21,10 @@ from tests.sandboxes import available_sandboxes
 
 # Parallel test workers may ignore SIGINT, but some tests send it to their own process.
 signal.signal(signal.SIGINT, signal.default_int_handler)
+
+# Tests run in the repository, which their tasks must not see or change. The tests of workspaces turn this on again.
+os.environ["DASK_COMPUTEMESH__WORKSPACE__ENABLED"] = "False"
+dask.config.set({"computemesh.workspace.enabled": False})
 
 # Hypothesis deadlines fail at random on a busy machine.
 settings.register_profile("computemesh", deadline=None)

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 
 from computemesh.models.environment import EnvironmentSpec
+from computemesh.models.workspace import WorkspaceSpec
 
 
 class AllocationState(StrEnum):
@@ -106,6 +107,8 @@ class ClusterRequest:
     """None keeps the options of a running cluster, and selects the defaults for a new one."""
     cluster: str = ""
     """The cluster that the client already uses. It is preferred if it still exists and has a compatible environment."""
+    workspace: WorkspaceSpec | None = None
+    """None if tasks do not use the client's files."""
 
 
 @dataclass(frozen=True, slots=True)

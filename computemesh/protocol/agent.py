@@ -24,6 +24,7 @@ from computemesh.models.node import (
     Sample,
     TaskAllowlist,
 )
+from computemesh.models.workspace import WorkspaceSpec
 from computemesh.protocol.base import Message, NodeEvent
 from computemesh.security.allowlist import AllowlistUpdate
 
@@ -187,6 +188,7 @@ class ConfigureAllocation(Message, frozen=True, kw_only=True, tag="configure-all
     environment: EnvironmentSpec
     revoked_nodes: dict[str, float] = {}
     """See `computemesh.security.peer_verification.PeerVerifier.revoke`."""
+    workspace: WorkspaceSpec | None = None
 
 
 class SetAllocations(Message, frozen=True, kw_only=True, tag="set-allocations"):

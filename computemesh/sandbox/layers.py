@@ -48,6 +48,7 @@ SYSTEM = (
     "/var/cache/fontconfig", "/run/systemd/resolve", "/run/opengl-driver",
 )  # fmt: skip
 GPU_DEVICE_PATTERNS = ("/dev/nvidia*", "/dev/dri", "/dev/kfd")
+FUSE_DEVICE = "/dev/fuse"
 STANDARD_DEVICES = (
     "/dev/null", "/dev/zero", "/dev/full", "/dev/random", "/dev/urandom", "/dev/tty", "/dev/ptmx", "/dev/pts",
 )  # fmt: skip
@@ -120,6 +121,8 @@ class Sandbox:
     """Whether the sandbox outlives the process that started it."""
     variables: tuple[str, ...] = ()
     """Names of environment variables to inherit in addition to `INHERITED_VARIABLES`."""
+    mounts: tuple[str, ...] = ()
+    """Writable paths at which the first process mounts FUSE file systems, before it confines itself."""
 
     def with_readable(self, paths: Iterable[str]) -> Self:
         """Return a sandbox that can also read `paths`."""
@@ -150,7 +153,7 @@ class Sandbox:
             landlock=self.layer is Layer.LANDLOCK,
             readable=(*self.system, *self.readable),
             listable=self.listable,
-            writable=(*shared, "/dev/shm", str(self.work / "home"), *self.writable),  # noqa: S108
+            writable=(*shared, "/dev/shm", str(self.work / "home"), *self.writable, *self.mounts),  # noqa: S108
             devices=("/proc", *STANDARD_DEVICES, *gpu_devices()),
             worker_only=(str(self.work / "worker"),),
             tasks=self.tasks,
@@ -254,6 +257,8 @@ def _bubblewrap(sandbox: Sandbox) -> list[str]:
         command += ["--cap-drop", "ALL", "--cap-add", "CAP_SETUID", "--cap-add", "CAP_SETGID"]
     else:
         command += ["--unshare-user"]
+    if sandbox.mounts:
+        command += ["--cap-add", "CAP_SYS_ADMIN"]
     created: set[str] = set()
     for location in sandbox.system:
         command += _create_parents(location, created)
@@ -264,7 +269,7 @@ def _bubblewrap(sandbox: Sandbox) -> list[str]:
         else:
             command += ["--ro-bind-try", location, location]
     command += ["--proc", "/proc", "--dev", "/dev"]
-    for device in gpu_devices():
+    for device in (*gpu_devices(), *([FUSE_DEVICE] if sandbox.mounts else [])):
         command += ["--dev-bind-try", device, device]
     shm_bytes = max(64 * 2**20, sandbox.limits.memory // 2)  # Half the memory, like the default size of a tmpfs.
     command += ["--perms", "1777", "--size", str(shm_bytes), "--tmpfs", "/dev/shm"]  # noqa: S108
@@ -279,6 +284,8 @@ def _bubblewrap(sandbox: Sandbox) -> list[str]:
     for name in ("home", "worker"):
         command += ["--bind", str(sandbox.work / name), str(sandbox.work / name)]
     command += ["--bind", str(sandbox.work / "tasks"), "/scratch", "--chdir", "/"]
+    for location in sandbox.mounts:
+        command += [*_create_parents(location, created), "--dir", location]
     # Tasks could otherwise fill these two tmpfs mounts, which have no size limit and belong to them in a user
     # namespace.
     command += ["--remount-ro", "/dev", "--remount-ro", "/"]

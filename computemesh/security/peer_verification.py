@@ -12,7 +12,7 @@ import logging
 import ssl
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Protocol
 from weakref import WeakKeyDictionary
 
 from distributed.comm import tcp, ws
@@ -28,6 +28,20 @@ _VERIFIER_ARGUMENT = "peer_verifier"
 
 def _log_refusal(kind: str, peer: str, reason: str) -> None:
     logger.warning("%s: %s: %s", kind, peer, reason)
+
+
+class PeerConnection(Protocol):
+    """The part of Dask's `Comm` that verification needs."""
+
+    @property
+    def peer_address(self) -> str:
+        """The address of the peer."""
+
+    def closed(self) -> bool:
+        """Return whether the connection is closed."""
+
+    def abort(self) -> None:
+        """Close the connection at once."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,7 +65,7 @@ class PeerVerifier:
         self._scheduler, self._report = scheduler, report or _log_refusal
         self._revoked: dict[str, float] = {}
         # Weak, because Dask does not report the end of a connection.
-        self._node_connections: WeakKeyDictionary[Comm, _NodeCertificate] = WeakKeyDictionary()
+        self._node_connections: WeakKeyDictionary[PeerConnection, _NodeCertificate] = WeakKeyDictionary()
 
     def connection_args(self) -> dict[str, PeerVerifier]:
         """Register the transport with Dask and return the connection arguments that enable this verifier."""
@@ -69,7 +83,7 @@ class PeerVerifier:
             if self._is_revoked(certificate) and not comm.closed():
                 self._refuse(comm, "certificate-rejected", certificate.node, "it was revoked; connection closed")
 
-    def verify(self, comm: Comm, certificate: Mapping[str, Any] | None) -> None:
+    def verify(self, comm: PeerConnection, certificate: Mapping[str, Any] | None) -> None:
         """Check the result of `ssl.SSLSocket.getpeercert` for a new connection.
 
         Raises
@@ -91,7 +105,7 @@ class PeerVerifier:
     def _is_revoked(self, certificate: _NodeCertificate) -> bool:
         return certificate.issued_at <= self._revoked.get(certificate.node, float("-inf"))
 
-    def _refuse(self, comm: Comm, kind: str, name: str, reason: str) -> Exception:
+    def _refuse(self, comm: PeerConnection, kind: str, name: str, reason: str) -> Exception:
         comm.abort()
         self._report(kind, name, reason)
         error: Exception = CommClosedError(f"Refused {name} at {comm.peer_address}: {reason}")

@@ -377,6 +377,7 @@ class AllocationService:
             credentials=cluster.issue_credentials(Role.NODE, node, host),
             environment=record.environment,
             revoked_nodes=record.revoked_nodes,
+            workspace=record.workspace,
         )
         self._connections.send(node, message)
         allocation.configured_at = time.monotonic()

@@ -24,6 +24,7 @@ from computemesh.environments.compatibility import merge_environments, validate_
 from computemesh.exceptions import RequestRejectedError
 from computemesh.models.clusters import ClusterOptions, ClusterRequest
 from computemesh.models.environment import EnvironmentSpec
+from computemesh.models.workspace import find_spec_problem
 from computemesh.protocol.codec import to_builtins
 from computemesh.sandbox.scheduler import SchedulerSandbox
 from computemesh.security.certificates import Peer, Role
@@ -110,7 +111,8 @@ class ClusterService:
         if missing := self._wheels.missing(user, request.environment):
             names = ", ".join(package.name for package in missing)
             raise RequestRejectedError(f"The driver lacks the wheels of {names}. Upload them first.", 428)
-        candidates = [cluster for cluster in self.list(user) if cluster.record.name == request.name]
+        key = request.name, request.workspace
+        candidates = [cluster for cluster in self.list(user) if (cluster.record.name, cluster.record.workspace) == key]
         for cluster in sorted(candidates, key=lambda candidate: candidate.id != request.cluster):
             environment = merge_environments(cluster.requested_environment, request.environment)
             if environment is None or (cluster.id != request.cluster and not _suits_new_client(cluster, request)):
@@ -219,6 +221,7 @@ class ClusterService:
             request.environment,
             request.options or ClusterOptions(),
             time.time(),
+            workspace=request.workspace,
         )
         text = f"{user} started cluster {record.id} with Python {record.environment.python}"
         self.context.events.record("cluster-started", text, cluster=record.id, user=user, record=to_builtins(record))
@@ -306,6 +309,8 @@ async def _clean_up(cluster: Cluster, run: asyncio.Task[None]) -> None:
 def _check_request(request: ClusterRequest) -> None:
     if request.name and not NAME_PATTERN.fullmatch(request.name):
         raise RequestRejectedError(f"Invalid cluster name {request.name!r:.100}: {NAME_RULE}.")
+    if request.workspace is not None and (problem := find_spec_problem(request.workspace)):
+        raise RequestRejectedError(f"Invalid workspace: {problem}.")
     validate_environment(request.environment)
     _check_version(request.environment)
 

@@ -44,6 +44,14 @@ with open(file, "wb") as target:
 END
 }
 
+# Tasks need FUSE to use the files of their users. Without root, `mesh join` names the package instead.
+install_fuse() {
+    [ "$(uname -s)" = Linux ] && [ "$(id -u)" -eq 0 ] && ! command -v fusermount3 >/dev/null || return 0
+    echo "Installing the package fuse3" >&2
+    manager=$(command -v apt-get || command -v dnf) && "$manager" install -y fuse3 </dev/null >/dev/null 2>&1 ||
+        echo "Cannot install fuse3. Install it with your package manager." >&2
+}
+
 main() {
     service_option=--install-service
     for argument; do
@@ -56,6 +64,7 @@ main() {
     download "$directory/$wheel"
     mesh=$(PYTHONPATH="$directory/$wheel" "$python" -P -m computemesh.node_agent.deploy.install "$directory/$wheel")
     rm -rf "$directory"
+    install_fuse
     exec "$mesh" join "$driver" --ca "$ca" $service_option "$@" </dev/null
 }
 

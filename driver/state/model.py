@@ -16,6 +16,7 @@ from computemesh.models.environment import EnvironmentSpec
 from computemesh.models.libraries import NamedEnvironment, Rollout
 from computemesh.models.node import RELIABILITY_HALF_LIFE, NodeInfo, Reliability
 from computemesh.models.quota import QuotaOverrides
+from computemesh.models.workspace import WorkspaceSpec
 from computemesh.protocol.codec import from_builtins, to_builtins
 from computemesh.security.allowlist import AllowlistUpdate
 from computemesh.security.certificates import Peer, Role
@@ -117,6 +118,7 @@ class ClusterRecord:
     created_at: float
     revoked_nodes: dict[str, float] = field(default_factory=dict)
     """The nodes that were removed from the mesh since the cluster started, with the time of the removal."""
+    workspace: WorkspaceSpec | None = None
 
 
 class ClusterState:

@@ -230,6 +230,7 @@ class MeshCluster(Cluster):
         client.cluster = self
         self._clients.add(client)
         self._session.wait_for_first_workers()
+        self._session.share_workspace()
         return client
 
     def get_other_client(self, security: ClusterSecurity) -> MeshClient:

@@ -29,12 +29,14 @@ from computemesh.exceptions import (
 from computemesh.kernel.client.named_environment import load_named_environment
 from computemesh.kernel.client.renewal import CertificateRenewer
 from computemesh.kernel.display.cluster import STATUS_DELAY, StatusLine, describe_wait
+from computemesh.kernel.workspace.export import ServerProcess, select_workspace
 from computemesh.models.clusters import AllocationState, ClusterInfo, ClusterOptions, ClusterPhase, ClusterRequest
 from computemesh.models.environment import EnvironmentSpec
 from computemesh.net.api_client import DriverClient
 from computemesh.security.credentials import Identity
 from computemesh.security.dask_tls import ClusterSecurity, save_cluster_credentials
 from computemesh.utils.errors import log_and_suppress
+from computemesh.workspace.grants import grant
 
 logger = logging.getLogger(__name__)
 
@@ -58,7 +60,7 @@ RESTART_WARNING = (
     "Restart the kernel to use the new ones."
 )
 
-_printed_capture_warnings: set[str] = set()
+_printed_notices: set[str] = set()
 
 
 class ClusterSession:
@@ -103,6 +105,8 @@ class ClusterSession:
         self._follows_interpreter = environment is None
         self._path_stamp = _stamp_search_path()
         self._environment = _capture() if environment is None else CapturedEnvironment(environment, {})
+        self.workspace = select_workspace()
+        self._file_server: ServerProcess | None = None
         self._next_update = 0.0
         self._reported: set[str] = set()
         self._lock = threading.RLock()
@@ -139,15 +143,37 @@ class ClusterSession:
             If the driver is unreachable or refuses the cluster.
         """
         with self._lock, StatusLine() as line:
+            if self.workspace is not None:
+                grant(self.identity.name, self.workspace.spec)
             info = self._request(self._environment, self._options, line)
             info = self._wait_for_environment(self._environment, info, line)
             security, self._renew_at = self.fetch_credentials(info.id)
             self.info, self.security = info, security
+            self._start_file_server()
+
+    def _start_file_server(self) -> None:
+        previous = self._file_server
+        if self.workspace is None:
+            return
+        if previous is not None:
+            if previous.running and previous.credentials == self.security.directory:
+                return
+            previous.stop()
+        self._file_server = ServerProcess(self.workspace, self.security.directory)
+
+    def share_workspace(self) -> None:
+        """Wait until nodes can use this client's files, and say once which files these are."""
+        if self.workspace is not None and self._file_server is not None:
+            self._file_server.wait_until_connected()
+            if (notice := self.workspace.describe()) not in _printed_notices:
+                _printed_notices.add(notice)
+                print(notice, file=sys.stderr)
 
     def _request(
         self, captured: CapturedEnvironment, options: ClusterOptions | None, line: StatusLine, cluster: str = ""
     ) -> ClusterInfo:
-        request = ClusterRequest(captured.spec, self.name, options, cluster or self.info.id)
+        workspace = None if self.workspace is None else self.workspace.spec
+        request = ClusterRequest(captured.spec, self.name, options, cluster or self.info.id, workspace)
         try:
             return self.driver.start_cluster(request)
         except RequestRejectedError as error:
@@ -266,6 +292,7 @@ class ClusterSession:
 
     def update_environment(self) -> None:
         """Install newly added packages on the cluster, and wait for that. Problems are printed once, not raised."""
+        self._check_working_directory()
         if self._follows_interpreter and not self._closed.is_set() and time.monotonic() >= self._next_update:
             with self._lock:
                 if (stamp := _stamp_search_path()) != self._path_stamp:
@@ -279,6 +306,13 @@ class ClusterSession:
                         self._report(f"The new packages were not installed. {error} Restart the kernel to try again.")
                     self._path_stamp = stamp
         self.report_failed_nodes()
+
+    def _check_working_directory(self) -> None:
+        if self.workspace is not None and self.workspace.get_changed_cwd():
+            self._report(
+                f"The working directory has changed. Dask tasks still run in {self.workspace.spec.cwd}, as on a "
+                "LocalCluster. Call `mesh.connect()` to get a cluster for the new directory."
+            )
 
     def _apply(self, captured: CapturedEnvironment) -> None:
         merged = merge_environments(self._environment.spec, captured.spec)
@@ -369,6 +403,9 @@ class ClusterSession:
         """Stop the background threads and delete the credentials. The cluster keeps running."""
         self._closed.set()
         self._renewer.stop()
+        server, self._file_server = self._file_server, None
+        if server is not None:
+            server.stop()
         self._remove_directory()
 
 
@@ -402,8 +439,8 @@ def _stamp_search_path() -> list[tuple[str, int]]:
 def _capture() -> CapturedEnvironment:
     captured = capture_environment()
     for warning in captured.warnings:
-        if warning not in _printed_capture_warnings:
-            _printed_capture_warnings.add(warning)
+        if warning not in _printed_notices:
+            _printed_notices.add(warning)
             print(warning, file=sys.stderr)
     return captured
 

@@ -23,7 +23,7 @@ from computemesh.kernel.client.futures import MeshFuture, as_mesh_future, transl
 from computemesh.kernel.client.jobs import Job, keep, parse_ttl, register_job, validate_job_name
 from computemesh.kernel.client.options import MapKeywords, SubmitKeywords, get_options, split_keywords, validate_options
 from computemesh.kernel.client.upload_cache import Uploader
-from computemesh.kernel.client.uploads import Paths, Uploads, read_uploads
+from computemesh.kernel.client.uploads import Paths, Uploads, collect_uploads, read_uploads
 from computemesh.kernel.display.map_progress import show_progress
 from computemesh.kernel.display.reports import Executions, NodeList, Placement, parse_executions
 from computemesh.kernel.remote.call import get_function_name, pack_arguments, pack_function, run_call
@@ -432,7 +432,7 @@ def submit_calls(
     if not rows:
         return []
     with local_modules_by_value():
-        shared = pack_function(function, shared_kwargs, uploader, mesh.uploads)
+        shared = pack_function(function, shared_kwargs, uploader, collect_uploads(mesh))
         calls = [uploader.upload(pack_arguments(function, row, call_kwargs, shared_kwargs, shared)) for row in rows]
 
     prefix, token = _get_key_prefix(function), uuid.uuid4().hex[:16]

@@ -40,6 +40,7 @@ class Uploads:
     files: tuple[InputFile, ...] = ()
     directories: tuple[str, ...] = ()
     mesh: Mesh | None = None
+    cwd: str = ""  # See `RunFiles.cwd`.
 
     @property
     def paths(self) -> tuple[str, ...]:
@@ -85,15 +86,17 @@ class Uploads:
 
 
 def collect_uploads(mesh: Mesh, paths: Paths = (), *, limit: int | str | None = None) -> Uploads:
-    """Return the connection's uploads together with the files at `paths`."""
-    return mesh.uploads | read_uploads(paths, limit=limit) if paths else mesh.uploads
+    """Return the connection's uploads together with the files at `paths` and the current working directory."""
+    uploads = mesh.uploads | read_uploads(paths, limit=limit) if paths else mesh.uploads
+    workspace = None if mesh.cluster is None else mesh.cluster.session.workspace
+    return uploads if workspace is None else replace(uploads, cwd=workspace.get_changed_cwd())
 
 
 def with_files(packed: Packed, uploads: Uploads) -> Packed:
     """Return a copy of `packed` that contains `uploads` under the name `FILES_KEY`."""
-    if not uploads:
+    if not uploads and not uploads.cwd:
         return packed
-    files = RunFiles(uploads.files, uploads.directories, _hash_tree(uploads))
+    files = RunFiles(uploads.files, uploads.directories, _hash_tree(uploads), uploads.cwd)
     part = replace(Packer({}).add(FILES_KEY, files), standalone=True)
     return replace(packed, parts=(*packed.parts, part))
 
@@ -177,7 +180,7 @@ def _walk(root: Path, destination: PurePosixPath) -> Iterator[tuple[Path, str]]:
 
 
 def _hash_tree(uploads: Uploads) -> str:
-    digest = hashlib.sha256()
+    digest = hashlib.sha256(os.fsencode(uploads.cwd))
     for file in sorted(uploads.files, key=lambda file: file.path):
         digest.update(f"{file.path}\0{file.executable}\0{hash_content(file.content)}\n".encode())
     for directory in sorted(uploads.directories):

@@ -1,6 +1,6 @@
 """Input files of notebooks that run through ``papermill --engine mesh`` or ``mesh batch``.
 
-Imported local modules are uploaded automatically. Data files must be listed explicitly.
+Imported local modules are uploaded automatically. Other files come from the workspace, unless they are listed.
 """
 
 from __future__ import annotations
@@ -39,7 +39,8 @@ def pack_files(mesh: Mesh, notebook: NotebookNode, paths: Iterable[str], cwd: Pa
     # Explicit files take precedence over discovered modules.
     files = {path: InputFile(path, content) for path, content in (sources.files if sources else ())}
     files.update({file.path: file for file in uploads.files})
-    return pickle.dumps(RunFiles(tuple(files.values()), uploads.directories)) if files or uploads.directories else b""
+    inputs = RunFiles(tuple(files.values()), uploads.directories, cwd=uploads.cwd)
+    return b"" if inputs == RunFiles() else pickle.dumps(inputs)
 
 
 def configured_files() -> tuple[str, ...]:

@@ -50,14 +50,15 @@ class NotebookOutcome:
     interrupted: bool = False
 
 
-def write_inputs(files: bytes, directory: Path, state_directory: Path) -> None:
-    """Write the uploaded files to `directory`, and record them in a manifest in `state_directory`."""
+def write_inputs(files: bytes, directory: Path, state_directory: Path) -> str:
+    """Write the uploaded files to `directory`, record them in `state_directory`, and return `RunFiles.cwd`."""
     if not files:
-        return
+        return ""
     inputs: RunFiles = pickle.loads(files)  # noqa: S301 - comes from the user who submitted the task
     write_files(inputs, directory)
     mtimes = {file.path: (directory / file.path).stat().st_mtime_ns for file in inputs.files}
     (state_directory / INPUT_MANIFEST).write_text(json.dumps(mtimes), "utf-8")
+    return inputs.cwd
 
 
 def read_input_manifest(state_directory: Path) -> dict[str, int]:

@@ -22,7 +22,8 @@ from nbclient.exceptions import CellExecutionError
 from computemesh.kernel.notebook.job import DENIED, NotebookJob, NotebookOutcome, fetched_marker, write_inputs
 from computemesh.kernel.notebook.provisioner import ForkProvisioner
 from computemesh.kernel.remote.context import InterruptScope, in_own_process, node_name
-from computemesh.runtime.cluster import allow_descendants_to_secede
+from computemesh.kernel.remote.directory import attach_workspace
+from computemesh.runtime.cluster import CREDENTIALS_VARIABLE, allow_descendants_to_secede
 from computemesh.runtime.output import current_emitter
 
 if TYPE_CHECKING:
@@ -39,6 +40,7 @@ FETCH_TIMEOUT = 10.0
 """Seconds that the next cell waits for the client to fetch a state. The wait counts toward the budget."""
 # The permit is a file in which the client allows or denies the start (see `_wait_for_permit`).
 START_PERMIT_TIMEOUT = 30.0  # seconds
+EXTENSION_OPTION = "--ext=computemesh"
 SETUP_MAGICS = ("load_ext", "matplotlib", "config", "autoreload", "aimport", "env", "set_env", "precision")
 """Line magics that are replayed on resume, because their effects are not part of the saved state."""
 
@@ -46,13 +48,14 @@ SETUP_MAGICS = ("load_ext", "matplotlib", "config", "autoreload", "aimport", "en
 class _ReportingClient(NotebookClient):
     """Notebook client that reports each cell and saves the kernel state between cells."""
 
-    def __init__(self, job: NotebookJob, directory: Path, **options: Any) -> None:
+    def __init__(self, job: NotebookJob, directory: str, state_directory: Path, **options: Any) -> None:
         import nbformat
 
         super().__init__(nbformat.reads(job.notebook, as_version=4), raise_on_iopub_timeout=True, **options)
         self._job = job
         self._emit = current_emitter()
-        self._states = _StateFiles(directory, job.max_state_size)
+        self._states = _StateFiles(state_directory, job.max_state_size)
+        self._directory = directory  # Saved states include its files. Those in the workspace are already on the client.
         self.sent = 0
 
     def report(self, **message: Any) -> None:
@@ -93,6 +96,10 @@ class _ReportingClient(NotebookClient):
         With TCP, kernels that start concurrently race for ports, and every local user can connect.
         """
         self.create_kernel_manager()
+        command = self.km.kernel_spec.argv
+        # With the extension, the notebook's Dask code uses the cluster instead of this node's threads.
+        if os.environ.get(CREDENTIALS_VARIABLE) and "ipykernel_launcher" in command and EXTENSION_OPTION not in command:
+            self.extra_arguments = [*self.extra_arguments, EXTENSION_OPTION]
         if in_own_process():
             self.km.provisioner = ForkProvisioner(
                 kernel_id=self.km.kernel_id, kernel_spec=self.km.kernel_spec, parent=self.km
@@ -129,10 +136,6 @@ class _ReportingClient(NotebookClient):
         file = self._states.next_file()
         file.write_bytes(state)
         self._call_in_kernel(f"restore({str(file)!r}, {self._directory!r})")
-
-    @property
-    def _directory(self) -> str:
-        return str(self.resources["metadata"]["path"])
 
     def _call_in_kernel(self, call: str) -> dict[str, Any]:
         """Evaluate a call to a `kernel_state` function inside the kernel, and return its result."""
@@ -200,7 +203,7 @@ def _find_setup_magics(cell: NotebookNode) -> list[str]:
 
 
 def execute(job: NotebookJob, state: bytes | None, files: bytes) -> NotebookOutcome:
-    """Run a notebook in a new kernel, in a temporary directory that contains `files`.
+    """Run a notebook in a new kernel, in a directory that contains `files` (see `attach_workspace`).
 
     The kernel is first restored to `state`, if given. As in papermill, a failing cell stops the notebook and its error
     is recorded in the outputs.
@@ -211,13 +214,14 @@ def execute(job: NotebookJob, state: bytes | None, files: bytes) -> NotebookOutc
         tempfile.TemporaryDirectory(prefix="computemesh-notebook-") as directory,
         tempfile.TemporaryDirectory(prefix="computemesh-states-") as state_directory,
         allow_descendants_to_secede(Path(state_directory, "secede")),  # The kernel can submit tasks and wait for them.
+        attach_workspace(Path(directory), write_inputs(files, Path(directory), Path(state_directory))) as cwd,
     ):
-        write_inputs(files, Path(directory), Path(state_directory))
         client = _ReportingClient(
             job,
+            directory,
             Path(state_directory),
             kernel_name=_resolve_kernel_name(job.kernel_name),
-            resources={"metadata": {"path": directory}},
+            resources={"metadata": {"path": str(cwd)}},
             # Skip the graceful shutdown, so that an interrupted notebook cannot leak its kernel.
             shutdown_kernel="immediate",
             **job.options,

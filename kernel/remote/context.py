@@ -17,6 +17,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, SupportsIndex
 
+from computemesh.kernel.remote.directory import attach_workspace
+
 if TYPE_CHECKING:
     from IPython.core.interactiveshell import InteractiveShell
 
@@ -131,14 +133,15 @@ class RunFiles:
     files: tuple[InputFile, ...] = ()
     directories: tuple[str, ...] = ()
     digest: str = ""  # Hash of the paths and contents. Worker threads with equal digests share a directory.
+    cwd: str = ""  # The client's working directory, if it has changed since the client connected.
 
 
 @contextmanager
 def in_working_directory(files: RunFiles | None) -> Iterator[None]:
-    """Run the block in a temporary directory that contains `files`. Do nothing if `files` is None.
+    """Run the block in a directory that contains `files` (see `attach_workspace`). Do nothing if `files` is None.
 
-    The directory is deleted afterwards, including any new files. Worker threads share one working directory, so tasks
-    with the same files run concurrently and tasks with different files wait.
+    Worker threads share one working directory, so tasks with the same files run concurrently and tasks with different
+    files wait.
     """
     if files is None:
         yield
@@ -174,7 +177,8 @@ def _temporary_directory(files: RunFiles) -> Iterator[Path]:
     directory = Path(tempfile.mkdtemp(prefix="mesh-files-"))
     try:
         write_files(files, directory)
-        yield directory
+        with attach_workspace(directory, files.cwd) as working_directory:
+            yield working_directory
     finally:
         shutil.rmtree(directory, ignore_errors=True)
 
@@ -215,8 +219,8 @@ class _SharedDirectory:
             with self._changed:
                 self._users -= 1
                 if self._users == 0:
-                    self._cleanup.close()
                     self._changed.notify_all()
+                    self._cleanup.close()
 
 
 def _enter_directory(files: RunFiles) -> ExitStack:

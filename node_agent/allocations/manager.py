@@ -7,6 +7,7 @@ import logging
 import time
 from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from random import Random
 
@@ -21,6 +22,7 @@ from computemesh.node_agent.allocations.slots import SlotClaim, get_grace_period
 from computemesh.node_agent.logs import OutputLog
 from computemesh.node_agent.resources.manager import ResourceManager
 from computemesh.node_agent.worker.supervisor import WorkerHooks, WorkerSupervisor
+from computemesh.node_agent.workspace.support import WorkspaceSupport
 from computemesh.protocol.agent import ConfigureAllocation, LibraryReport, SetAllocations
 from computemesh.protocol.base import NodeEvent
 from computemesh.utils.errors import log_and_suppress
@@ -62,9 +64,10 @@ class AllocationManager:
         cuda: tuple[int, int],
         hooks: AllocationHooks,
         random: Random,
+        workspaces: WorkspaceSupport,
     ) -> None:
         self._resources, self._sandboxes, self._cuda, self._hooks = resources, sandboxes, cuda, hooks
-        self._random = random
+        self._random, self._workspaces = random, workspaces
         self._builds = BuildRunner(resources, sandboxes, self._count_build_slots)
         self.builder = EnvironmentBuilder(environments, self._builds, hooks.fetch_wheel)
         self.library = LibraryManager(self.builder, resources.enabled, self, hooks.report_library)
@@ -229,7 +232,9 @@ class AllocationManager:
 
     def _create(self, message: ConfigureAllocation) -> None:
         tree = self._resources.add_tree(message.user, self._sandboxes.create(message.user))
-        hooks = WorkerHooks(self._hooks.report, self.update, self._sandboxes.prepare, self._hooks.worker_log)
+        spec = message.workspace
+        workspace = None if spec is None else partial(self._workspaces.select, message.user, spec)
+        hooks = WorkerHooks(self._hooks.report, self.update, self._sandboxes.prepare, self._hooks.worker_log, workspace)
         supervisor = WorkerSupervisor(message.credentials, tree, hooks, self._random)
         supervisor.set_migratable_default(self._migratable_default)
         allocation = Allocation(message, supervisor, self.builder, self._cuda, self.update)

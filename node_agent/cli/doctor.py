@@ -1,4 +1,4 @@
-"""``mesh doctor``, which checks and sets up migration. Imports are deferred to keep ``mesh --help`` fast."""
+"""``mesh doctor``, which checks workspaces and migration. Imports are deferred to keep ``mesh --help`` fast."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import click
 
 
 @click.command()
-@click.option("--install", is_flag=True, help="Install CRIU, which migration uses, if it is missing or too old.")
+@click.option("--install", is_flag=True, help="Install FUSE and CRIU if they are missing or too old.")
 @click.option("--enable-migration", "enable", is_flag=True, help="Install the migration service. Requires root.")
 @click.option(
     "--for",
@@ -26,10 +26,10 @@ import click
 )
 @click.option("--disable-migration", "disable", is_flag=True, help="Remove the migration service. Requires root.")
 def doctor(install: bool, enable: bool, users: tuple[str, ...], key: str, disable: bool) -> None:
-    """Check or set up task migration on this machine.
+    """Check whether tasks on this machine can mount workspaces and migrate, or set that up.
 
-    The check snapshots and restores a small process, and exits with status 1 if that fails. Migration is optional:
-    all other features work without it.
+    The checks make a test mount, and snapshot and restore a small process. The exit status is 1 if migration is not
+    available. Migration is optional: all other features work without it.
     """
     from computemesh.node_agent.migration import MigrationError
 
@@ -41,6 +41,7 @@ def doctor(install: bool, enable: bool, users: tuple[str, ...], key: str, disabl
         if enable or disable:
             _configure_service(enable, users, key)
         else:
+            _check_workspaces(install)
             _check_migration(install)
     except MigrationError as error:
         summary = "Cannot configure the migration service" if enable or disable else "Migration is not available"
@@ -62,6 +63,31 @@ def _configure_service(enable: bool, users: tuple[str, ...], key: str) -> None:
         return
     caller = os.environ.get("SUDO_USER", "")
     install_service(users or ((caller,) if caller else ()), key, click.echo)
+
+
+def _check_workspaces(install: bool) -> None:
+    import tempfile
+
+    from computemesh.node_agent.resources.sandbox import select_sandbox
+    from computemesh.node_agent.workspace import mount
+
+    if install and sys.platform == "linux" and not mount.find_fuse_library():
+        _install_fuse()
+    with tempfile.TemporaryDirectory(prefix="computemesh-doctor-") as home:
+        reason = mount.probe_mount(select_sandbox(Path(home), 2**30))
+    click.echo(f"Tasks cannot mount workspaces: {reason}." if reason else "Tasks can mount workspaces.")
+
+
+def _install_fuse() -> None:
+    import shutil
+    import subprocess
+
+    manager = shutil.which("apt-get") or shutil.which("dnf")
+    if manager is None or os.geteuid() != 0:
+        click.echo("Install the package fuse3 with your package manager, or run this command with `sudo`.")
+        return
+    click.echo("Installing the package fuse3")
+    subprocess.run([manager, "install", "-y", "fuse3"], stdin=subprocess.DEVNULL, check=False)
 
 
 def _check_migration(install: bool) -> None:

@@ -45,6 +45,7 @@ from computemesh.node_agent.platforms.services import get_default_service, insta
 from computemesh.node_agent.resources.capacity import Capacity, CpuShare, parse_cpu_share, parse_memory_limit
 from computemesh.node_agent.resources.sandbox import is_sandbox_acceptable, select_sandbox
 from computemesh.node_agent.status import open_status_line
+from computemesh.node_agent.workspace.mount import find_missing_requirement
 from computemesh.sandbox.layers import Layer, work_directory
 from computemesh.security.certificates import Role
 from computemesh.security.credentials import (
@@ -192,6 +193,8 @@ def _run(cli_options: JoinOptions, directory: Path) -> Path | None:
     gpus = find_gpus()
     dedicated = bool(options.dedicated)
     sandbox = select_sandbox(directory, memory)
+    if reason := find_missing_requirement(sandbox.layer):
+        logger.info("Tasks that use their notebook's files will run on other nodes, because %s", reason)
     quota = share.quota if share.throttled else None
     priority = probe_mechanism(CgroupLimits(dedicated, quota, memory, sandbox.limits.processes, lower_priority))
     logger.info("Task priority mechanism: %s", priority)

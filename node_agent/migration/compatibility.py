@@ -23,6 +23,7 @@ from importlib.metadata import distributions
 from importlib.util import find_spec
 from pathlib import Path
 
+from computemesh.models.workspace import is_inside
 from computemesh.node_agent.migration import MigrationError
 from computemesh.node_agent.migration.container.mounts import TASK_MOUNT, ContainerConfig
 from computemesh.node_agent.migration.criu import cuda, runner
@@ -170,6 +171,11 @@ def find_blocker(files: Iterable[OpenFile], cuda_support: CudaSupport) -> str:
     return ""
 
 
+def find_workspace_blocker(paths: Iterable[str], workspace: tuple[str, ...]) -> str:
+    """Check for an open or mapped file of the workspace. Its buffers and locks are in the node's FUSE server."""
+    return next((f"the task has the workspace file {path} open" for path in paths if is_inside(path, workspace)), "")
+
+
 def find_incompatibility(required: Manifest, available: Manifest) -> str:
     """Check a process's manifest against the target's."""
     if (required.architecture, required.page_size) != (available.architecture, available.page_size):
@@ -267,14 +273,16 @@ class ManifestBuilder:
     def describe_process(self, pid: int, directory: Path) -> Manifest:
         """Return the requirements of a process tree, or raise `MigrationError` if it cannot be dumped."""
         pids = list(walk_tree(pid))
+        workspace = self.container.workspace
         for _ in range(INSPECT_ATTEMPTS):
-            files = [file for member in pids for file in _list_open_files(member)]
-            if not (reason := find_blocker(files, cuda.detect(self.criu))):
+            files = [file for member in pids for file in _list_open_files(member, workspace)]
+            paths = {path for member in pids for path in _list_mapped_files(member)}
+            reason = find_workspace_blocker((*paths, *(file.link for file in files)), workspace)
+            if not (reason := reason or find_blocker(files, cuda.detect(self.criu))):
                 break
             time.sleep(INSPECT_INTERVAL)
         else:
             raise MigrationError(reason)
-        paths = {path for member in pids for path in _list_mapped_files(member)}
         paths |= {file.link for file in files if file.link.startswith("/") and not file.link.endswith(" (deleted)")}
         memory = sum(read_pss(member) or 0 for member in pids)  # PSS divides shared pages among their users.
         uses_gpu = any(file.link.startswith(GPU_DEVICES) for file in files)
@@ -358,7 +366,7 @@ class ManifestBuilder:
         return f"{self.container.runtime_directory}/root", path[1:]
 
 
-def _list_open_files(pid: int) -> list[OpenFile]:
+def _list_open_files(pid: int, workspace: tuple[str, ...] = ()) -> list[OpenFile]:
     sockets: dict[str, OpenFile] = {}
     for table in ("tcp", "tcp6", "udp", "udp6"):
         try:
@@ -368,7 +376,10 @@ def _list_open_files(pid: int) -> list[OpenFile]:
     files = []
     for descriptor in Path(f"/proc/{pid}/fd").iterdir():
         try:
-            link, status = str(descriptor.readlink()), descriptor.stat()
+            if is_inside(link := str(descriptor.readlink()), workspace):
+                files.append(OpenFile(link))  # Reading its status could wait for the client.
+                continue
+            status = descriptor.stat()
             header = _read_header(descriptor) if stat.S_ISREG(status.st_mode) and link.startswith(TASK_MOUNT) else b""
         except OSError:
             continue  # The task closed the descriptor.

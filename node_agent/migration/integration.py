@@ -20,6 +20,7 @@ from random import Random
 
 from computemesh.environments.builder import PreparedEnvironment
 from computemesh.models.clusters import ClusterCredentials
+from computemesh.models.workspace import AccessMode
 from computemesh.net.address import format_address
 from computemesh.node_agent.allocations.allocation import Allocation
 from computemesh.node_agent.allocations.manager import AllocationManager
@@ -33,6 +34,7 @@ from computemesh.node_agent.migration.container.environment import (
     link_environment,
 )
 from computemesh.node_agent.migration.container.mounts import ContainerConfig
+from computemesh.node_agent.migration.container.workspace import add_access, select_container_access
 from computemesh.node_agent.migration.manager import MigrationManager
 from computemesh.node_agent.migration.registry import AllocationHooks, ManagedProcess, NodeHooks
 from computemesh.node_agent.platforms.linux.cgroups import lowers_priority
@@ -195,9 +197,9 @@ class MigratableProcesses(ExternalProcesses):
         return container.tasks_directory
 
     def _configure_container(self, environment: PreparedEnvironment) -> ContainerConfig:
-        resources = self._tree.resources
-        return configure_container(
-            self._tree.sandbox,
+        resources, supervisor = self._tree.resources, self._allocation.supervisor
+        container = configure_container(
+            supervisor.base_sandbox.with_readable(environment.readable),
             environment,
             self._environments,
             self._directory,
@@ -206,6 +208,15 @@ class MigratableProcesses(ExternalProcesses):
             user=self._allocation.user,
             dedicated=resources.dedicated,
         )
+        if supervisor.workspace is None:
+            return container
+        access = select_container_access(supervisor.workspace, container, privileged=self._tree.sandbox.root)
+        # A task that has not asked to be migratable must not lose its files.
+        lost = [item for item in access.select(AccessMode.NONE) if supervisor.workspace.provides(item.path)]
+        supervisor.allows_migratable_default = not lost
+        for directory in lost:
+            logger.warning("Migratable tasks cannot use %s, because %s", directory.path, directory.reason)
+        return add_access(container, access)
 
     def _track(self, pid: int) -> None:
         self._tracked.add(pid)

@@ -11,11 +11,21 @@ import os
 import signal
 import subprocess
 import sys
+from pathlib import Path
 
 import msgspec
 
 from computemesh.node_agent.platforms.processes import die_with_parent, lower_own_priority
+from computemesh.node_agent.workspace.mount import MOUNT_FAILED, mount_in_sandbox, start_servers
 from computemesh.sandbox.confinement import Confinement, confine
+
+
+class WorkspaceMounts(msgspec.Struct, frozen=True):
+    """The client's directories to mount, its working directory, and the directory of the worker's credentials."""
+
+    paths: tuple[str, ...]
+    cwd: str
+    credentials: str
 
 
 class LaunchConfig(msgspec.Struct, frozen=True):
@@ -26,6 +36,7 @@ class LaunchConfig(msgspec.Struct, frozen=True):
     dedicated: bool  # Whether the machine has no interactive owner to yield to.
     confinement: Confinement | None  # The permissions in the sandbox, or None without a sandbox.
     variables: dict[str, str] = {}  # Environment variables of the command. They must not affect the launcher.
+    mounts: WorkspaceMounts | None = None
 
 
 def _main(command: list[str]) -> None:
@@ -34,8 +45,16 @@ def _main(command: list[str]) -> None:
     if config.lower_priority:
         lower_own_priority(config.dedicated)
     if config.confinement is not None:
+        mounts = config.mounts
+        try:
+            devices = mount_in_sandbox(mounts.paths, config.confinement.user) if mounts else {}
+        except OSError as error:
+            print(error, file=sys.stderr)
+            sys.exit(MOUNT_FAILED)
         confine(config.confinement)
         os.chdir(os.environ["HOME"])
+        if mounts:
+            start_servers(devices, mounts.cwd, Path(mounts.credentials))
     # This comes last because changing the user clears the parent death signal.
     die_with_parent(config.parent_pid)
     os.environ.update(config.variables)

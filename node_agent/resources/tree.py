@@ -139,6 +139,7 @@ class ProcessTree:
         command: Sequence[str],
         communicate: Callable[[Process], Awaitable[object]],
         variables: Mapping[str, str] | None = None,
+        mounts: launcher.WorkspaceMounts | None = None,
     ) -> int:
         """Run a command until it exits, then kill its remaining processes and delete its files.
 
@@ -152,6 +153,8 @@ class ProcessTree:
             Called with the new process. The awaitable must read its stdout and stderr until they close.
         variables
             Additional environment variables. They take effect only after the process is restricted.
+        mounts
+            The workspace to mount at the sandbox's `Sandbox.mounts`.
 
         Returns
         -------
@@ -168,7 +171,7 @@ class ProcessTree:
             confinement = None if self.sandbox.layer is Layer.OFF else self.sandbox.confinement
             parent_pid = 1 if bubblewrap else os.getpid()  # bubblewrap's init process is PID 1 in the sandbox
             config = launcher.LaunchConfig(
-                parent_pid, lowers_priority(), resources.dedicated, confinement, dict(variables or {})
+                parent_pid, lowers_priority(), resources.dedicated, confinement, dict(variables or {}), mounts
             )
             cast(asyncio.StreamWriter, process.stdin).write(msgspec.json.encode(config) + b"\n")
             communication = asyncio.gather(communicate(process), return_exceptions=True)

@@ -12,6 +12,8 @@ RETIRE_TIMEOUT = 5.0
 """Seconds that a retiring worker waits for its running tasks, and then again for Dask to close."""
 COPY_TIMEOUT = 20.0
 """Seconds that a retiring worker may take to copy its results to other workers."""
+CREDENTIALS_DIRECTORY = "cluster"
+"""The subdirectory of the worker's local directory in which it saves its credentials."""
 
 
 class WorkerExit(IntEnum):

@@ -26,11 +26,18 @@ from computemesh.node_agent.executors.process.migratable import MigratableProces
 from computemesh.node_agent.executors.process.plugin import ProcessExecutorPlugin
 from computemesh.node_agent.platforms.descriptors import close_network_on_fork
 from computemesh.node_agent.worker import dask_compat
-from computemesh.node_agent.worker.config import COPY_TIMEOUT, RETIRE_TIMEOUT, WorkerConfig, WorkerExit
+from computemesh.node_agent.worker.config import (
+    COPY_TIMEOUT,
+    CREDENTIALS_DIRECTORY,
+    RETIRE_TIMEOUT,
+    WorkerConfig,
+    WorkerExit,
+)
 from computemesh.node_agent.worker.preemption import flush_messages, pause_and_requeue, resume_worker
 from computemesh.node_agent.worker.quorum import ComparisonPlugin, DigestPlugin
 from computemesh.node_agent.worker.reconnect import DetachedTasks, has_scheduler_exited
 from computemesh.node_agent.worker.task_logs import TaskLogPlugin
+from computemesh.node_agent.worker.workspace import WorkspacePlugin
 from computemesh.protocol import worker as messages
 from computemesh.protocol.base import Message, NodeEvent
 from computemesh.protocol.channel import Channel
@@ -81,7 +88,7 @@ class _WorkerProcess:
         self._slots = config.slots
         self._slots_changed = asyncio.Event()
         self._registered = False
-        self._credentials_directory = Path(config.local_directory, "cluster")
+        self._credentials_directory = Path(config.local_directory, CREDENTIALS_DIRECTORY)
         save_cluster_credentials(self._credentials_directory, config.credentials)
         os.environ[CREDENTIALS_VARIABLE] = str(self._credentials_directory)
         self._security = ClusterSecurity(self._credentials_directory, self._report_rejection)
@@ -90,9 +97,11 @@ class _WorkerProcess:
         self._migratable = MigratableProcessClient(Path(directory), channel.notify) if directory else None
         self._executor = ProcessExecutorPlugin(confinement=config.confinement, migratable=self._migratable)
         self._task_logs = TaskLogPlugin()
+        self._workspace = WorkspacePlugin(sandboxed=config.confinement is not None)
 
     async def run(self) -> WorkerExit:
         dask_compat.on_shuffle_disk_full(self._handle_disk_full)
+        self._workspace.enter()
         detached = DetachedTasks(self._executor.cancel)
         # Messages are handled on the event loop, so the first worker exists by then.
         loop = asyncio.get_running_loop()
@@ -143,7 +152,7 @@ class _WorkerProcess:
             security=self._security,
             dashboard=False,
             death_timeout=connect_timeout,
-            plugins=(self._executor, self._task_logs, DigestPlugin(), ComparisonPlugin()),
+            plugins=(self._executor, self._task_logs, self._workspace, DigestPlugin(), ComparisonPlugin()),
         )
         dask_compat.disable_http_server(worker)
         # The scheduler must see all of the node's slots as threads, so the limit applies only after registering.

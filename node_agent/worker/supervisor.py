@@ -16,20 +16,32 @@ from random import Random
 from types import UnionType
 from typing import Any, cast
 
+import msgspec
+
 from computemesh.environments.builder import PreparedEnvironment
 from computemesh.models.clusters import ClusterCredentials
+from computemesh.models.workspace import WORKSPACE_VARIABLE, WorkspaceAccess
 from computemesh.net.address import parse_address
 from computemesh.node_agent.connection.backoff import ExponentialBackoff
 from computemesh.node_agent.connection.reconnect import get_routable_addresses
 from computemesh.node_agent.logs import OutputLog
+from computemesh.node_agent.resources.launcher import WorkspaceMounts
 from computemesh.node_agent.resources.manager import is_disk_full
 from computemesh.node_agent.resources.tree import ProcessTree
-from computemesh.node_agent.worker.config import COPY_TIMEOUT, RETIRE_TIMEOUT, WorkerConfig, WorkerExit
+from computemesh.node_agent.worker.config import (
+    COPY_TIMEOUT,
+    CREDENTIALS_DIRECTORY,
+    RETIRE_TIMEOUT,
+    WorkerConfig,
+    WorkerExit,
+)
+from computemesh.node_agent.workspace.access import add_workspace
+from computemesh.node_agent.workspace.mount import MOUNT_FAILED
 from computemesh.protocol import worker as messages
 from computemesh.protocol.agent import WORKER_DIED
 from computemesh.protocol.base import Message, NodeEvent
 from computemesh.protocol.channel import AsyncChannel
-from computemesh.sandbox.layers import Layer
+from computemesh.sandbox.layers import Layer, Sandbox
 
 logger = logging.getLogger(__name__)
 
@@ -67,6 +79,7 @@ class WorkerHooks:
     on_change: Callable[[], None]  # Called when the worker's address or its occupied slots may have changed.
     prepare: Callable[[], None]  # Creates the parent of the work directory, or raises OSError.
     output: OutputLog
+    get_workspace: Callable[[Sandbox, str], WorkspaceAccess] | None = None  # See `WorkspaceSupport.select`.
 
 
 class WorkerSupervisor:
@@ -91,7 +104,13 @@ class WorkerSupervisor:
         """Why the worker has repeatedly failed to start. Empty if it has not."""
         self.main_pids: frozenset[int] = frozenset()
         """The registered worker's process and the sandbox processes above it."""
-        self._library = ""
+        self.workspace: WorkspaceAccess | None = None
+        """The access of the current worker to its client's files."""
+        self.base_sandbox = tree.sandbox
+        """The sandbox without the environment and the workspace."""
+        self.allows_migratable_default = True
+        """Whether migratable tasks have the same files as the worker. It is set before a worker starts."""
+        self._library = self._mount_error = ""
         self._sent_libraries: list[str] = []
         self._environment: PreparedEnvironment | None = None
         self._backoff = ExponentialBackoff(MIN_RESTART_DELAY, MAX_RESTART_DELAY, random)
@@ -162,7 +181,7 @@ class WorkerSupervisor:
         """Set whether new tasks are migratable without requesting it."""
         if enabled != self._migratable_default:
             self._migratable_default = enabled
-            self.send(messages.SetMigratableDefault(enabled=enabled))
+            self.send(messages.SetMigratableDefault(enabled=enabled and self.allows_migratable_default))
 
     async def check_address(self) -> bool:
         """Restart the worker if the machine has lost its IP address. Return False if the check must be repeated."""
@@ -244,6 +263,9 @@ class WorkerSupervisor:
             address, self.address = self.address, ""
             self.running_tasks, self.main_pids, self._channel = 0, frozenset(), None
             self._set_occupied(0)
+            if code == MOUNT_FAILED and self.tree.sandbox.mounts and not address:
+                self._mount_error = f"the mount failed ({self._get_last_line()})"
+                continue
             expected = self._exit_requested or self.tree.reclaimed or (code == WorkerExit.CLOSED and bool(address))
             if expected or loop.time() - start > STABLE_UPTIME:
                 self._backoff.reset()
@@ -274,13 +296,17 @@ class WorkerSupervisor:
         if not address and code not in (WorkerExit.SCHEDULER_LOST, WorkerExit.DISK_FULL):
             self._start_failures += 1
             if self._start_failures >= MAX_START_FAILURES:
-                detail = self._last_output.decode(errors="replace").strip().rpartition("\n")[2]
+                detail = self._get_last_line()
                 self.start_error = f"The worker {reason}: {detail}" if detail else f"The worker {reason}."
         return delay
 
+    def _get_last_line(self) -> str:
+        return self._last_output.decode(errors="replace").strip().rpartition("\n")[2]
+
     async def _run_worker(self, environment: PreparedEnvironment) -> int:
         tree, scheduler = self.tree, self._credentials.scheduler
-        tree.sandbox = tree.sandbox.with_readable(environment.readable)
+        tree.sandbox = self.base_sandbox.with_readable(environment.readable)
+        variables, mounts = get_python_variables(environment), None
         try:
             self.host = _get_local_address(scheduler)
         except OSError as error:
@@ -288,12 +314,19 @@ class WorkerSupervisor:
             return WorkerExit.SCHEDULER_LOST
         try:
             self._hooks.prepare()
+            if self._hooks.get_workspace is not None:
+                self.workspace = workspace = self._hooks.get_workspace(tree.sandbox, self._mount_error)
+                tree.sandbox = add_workspace(tree.sandbox, workspace)
+                variables[WORKSPACE_VARIABLE] = msgspec.json.encode(workspace).decode()
+                if tree.sandbox.mounts:
+                    credentials = f"{tree.sandbox.local_directory}/{CREDENTIALS_DIRECTORY}"
+                    mounts = WorkspaceMounts(tree.sandbox.mounts, workspace.cwd, credentials)
             tree.prepare()
             if is_disk_full(tree.sandbox.work):
                 return WorkerExit.DISK_FULL
             connect = partial(self._connect, await tree.external.prepare())
             command = [environment.python, "-m", "computemesh.node_agent.worker"]
-            return await tree.run(command, connect, get_python_variables(environment))
+            return await tree.run(command, connect, variables, mounts)
         except OSError as error:
             logger.warning("Cannot start the worker: %s", error)
             self._last_output = str(error).encode()
@@ -321,7 +354,7 @@ class WorkerSupervisor:
         self.send(config)
         self._sent_libraries = []
         self.set_library(self._library)
-        if self._migratable_default:
+        if self._migratable_default and self.allows_migratable_default:
             self.send(messages.SetMigratableDefault(enabled=True))
         if self._exit_requested or self._stopping.is_set():
             self._kill_worker()  # the request arrived before there was a process

@@ -46,6 +46,11 @@ def set_default_retries(ts: TaskState, retries: int) -> None:
     ts.retries = ts.retries or retries
 
 
+def add_retry(ts: TaskState) -> None:
+    """Make Dask run a task again after its next error, without using up one of the user's retries."""
+    ts.retries += 1
+
+
 def set_expected_duration(ts: TaskState, seconds: float) -> None:
     """Replace Dask's duration estimate for all tasks with the prefix of `ts`."""
     ts.prefix.duration_average = seconds

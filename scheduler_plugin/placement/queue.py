@@ -11,6 +11,7 @@ import logging
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable
+from dataclasses import replace
 from typing import Any
 
 from dask.typing import Key
@@ -18,8 +19,9 @@ from distributed.scheduler import Recs, Scheduler, TaskState, WorkerState
 
 from computemesh import config
 from computemesh.exceptions import InvalidRequirementError
+from computemesh.models.node import Node
 from computemesh.models.task_annotations import TaskOptionsReader
-from computemesh.models.task_options import TaskOptions
+from computemesh.models.task_options import DEFAULT_TASK_OPTIONS, TaskOptions
 from computemesh.scheduler_plugin.compat import task_state
 from computemesh.scheduler_plugin.compat.adapter import SchedulerAdapter
 from computemesh.scheduler_plugin.compat.task_state import get_priority
@@ -76,6 +78,15 @@ class ConstrainedQueue:
                 continue
             if options:
                 self._admit(ts, options)
+
+    def restrict(self, ts: TaskState, nodes: Iterable[Node]) -> bool:
+        """Limit the next attempts of a task to those of `nodes` that can run it. Return False if none can."""
+        current = self._constraints.by_key.get(ts.key)
+        options = current.options if isinstance(current, ConstraintClass) else DEFAULT_TASK_OPTIONS
+        names = tuple(sorted(node.name for node in nodes if self._registry.can_run(options, node)))
+        if names:
+            self._admit(ts, replace(options, requirement=replace(options.requirement, nodes=names)))
+        return bool(names)
 
     def _admit(self, ts: TaskState, options: TaskOptions) -> None:
         if options.retries:

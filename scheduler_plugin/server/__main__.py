@@ -31,6 +31,7 @@ from computemesh.scheduler_plugin.plugin import MeshPlugin
 from computemesh.scheduler_plugin.server.driver_connection import LOG_FORMAT, DriverLink
 from computemesh.scheduler_plugin.server.garbage_collection import collect_when_idle
 from computemesh.scheduler_plugin.server.routed_connections import accept_routed_connections
+from computemesh.scheduler_plugin.server.workspace_relay import WorkspaceRelay, is_workspace_connection
 from computemesh.scheduler_plugin.workers.reconnect import ReconnectHandler
 from computemesh.security.dask_tls import ClusterSecurity, save_cluster_credentials
 from computemesh.utils.time import install_steady_clock
@@ -50,6 +51,8 @@ class ClusterScheduler(Scheduler):
 
     def __init__(self, security: ClusterSecurity) -> None:
         self._advertised_address = security.scheduler_address
+        grace_period = config.get_seconds("clusters.client-grace-period")
+        self.workspace = WorkspaceRelay(security, lambda node: node in self.aliases, grace_period)
         with dask.config.set(SCHEDULER_CONFIG):
             super().__init__(protocol="tls", host="127.0.0.1", port=0, security=security, dashboard=False, preload=[])
 
@@ -64,7 +67,9 @@ class ClusterScheduler(Scheduler):
     def accept(self, connection: socket.socket, peer: tuple[object, ...]) -> None:
         """Serve a connection as if the scheduler's TLS listener had accepted it."""
         listener = self.listener
-        if isinstance(listener, TLSListener) and listener.tcp_server is not None:
+        if is_workspace_connection(connection):
+            self.workspace.accept(connection)
+        elif isinstance(listener, TLSListener) and listener.tcp_server is not None:
             listener.tcp_server._handle_connection(connection, peer)
         else:
             connection.close()

@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 import pytest
 
+from computemesh.node_agent.control_server import send_command
 from computemesh.node_agent.migration import MigrationError, self_test
 from computemesh.node_agent.resources.sandbox import select_sandbox
 from computemesh.security.credentials import HOME_VARIABLE
@@ -19,6 +20,7 @@ from computemesh.testing import MeshHarness, run_cli, wait_for
 from computemesh.testing.waiting import DEFAULT_TIMEOUT
 from tests.system.conftest import new_cluster, restore_nodes
 from tests.system.hosts import require_virtual_network
+from tests.system.kernels import get_variables
 
 pytestmark = pytest.mark.criu
 
@@ -214,3 +216,47 @@ def test_cell_migrates_twice(lan: MeshHarness):
         (second, "migrated"),
         (third, "succeeded"),
     ]
+
+
+WORKSPACE_SCRIPT = """
+import os, sys, time
+from pathlib import Path
+import computemesh as mesh
+
+@mesh.task(migrate=True)
+def work(shared):
+    def wait(name):
+        while not Path(shared, name).exists():
+            time.sleep(0.01)
+    token = os.urandom(8).hex()
+    Path("before.txt").write_text(token)
+    wait("workspace.migrated")
+    with open("after.txt", "w") as file:
+        file.write(token + Path("in.txt").read_text())
+        Path(shared, "workspace.open").touch()
+        wait("workspace.refused")
+
+work.submit(sys.argv[1]).result()
+"""
+
+
+def test_migration_with_workspace(lan: MeshHarness, tmp_path: Path):
+    (tmp_path / "in.txt").write_text(" input")
+    lan.login("alice")
+    command = [*lan.python("driver"), "-c", WORKSPACE_SCRIPT, str(lan.shared)]
+    with subprocess.Popen(command, cwd=tmp_path, env={**os.environ, **get_variables(lan.get_home("alice"))}) as client:
+        try:
+            token = wait_for(lambda: (tmp_path / "before.txt").read_text(), "the task's first file")
+            placement = lan.api.get("/v1/placements?count=1")[0]
+            lan.api.post(f"/v1/nodes/{placement['node']}/drain", {"timeout": DEFAULT_TIMEOUT}, timeout=DEFAULT_TIMEOUT)
+            migration = wait_for(lambda: get_migrations(lan, placement["key"]), "the migration")[0]
+            (lan.shared / "workspace.migrated").touch()
+            wait_for((lan.shared / "workspace.open").exists, "the open file")
+            send_command(lan.get_home(migration["target"]) / "node", "pause")
+            wait_for(lambda: f"workspace file {tmp_path}/after.txt open" in str(lan.events()), "the refusal")
+            send_command(lan.get_home(migration["target"]) / "node", "resume")
+            (lan.shared / "workspace.refused").touch()
+            assert client.wait(DEFAULT_TIMEOUT) == 0
+        finally:
+            client.kill()
+    assert (tmp_path / "after.txt").read_text() == f"{token} input"

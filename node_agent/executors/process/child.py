@@ -157,8 +157,10 @@ def serve(channel: ByteStream, translate_path: Callable[[str], str] = str) -> No
     import computemesh.runtime.output
     from computemesh.exceptions import RequestRejectedError
     from computemesh.runtime.process_state import SavedProcessState
+    from computemesh.runtime.workspace import enter_workspace
 
     install_steady_clock()
+    enter_workspace()
     _install_client()
     computemesh.runtime.multiprocessing_pickle.install()
     send_lock = threading.Lock()

@@ -200,7 +200,8 @@ class WarmPool:
         """Run a fork server until it exits or the pool closes. Return whether it forked any process."""
         control, child_end = map(close_on_fork, socket.socketpair())
         module = "computemesh.node_agent.executors.process.forkserver"
-        command = [sys.executable, "-m", module, str(child_end.fileno()), str(os.getpid())]
+        # Without -P, each import would search the working directory, which can be on the client.
+        command = [sys.executable, "-P", "-m", module, str(child_end.fileno()), str(os.getpid())]
         if self._confinement is not None:
             command.append(msgspec.json.encode(self._confinement).decode())
         server = subprocess.Popen(command, stdin=subprocess.DEVNULL, pass_fds=[child_end.fileno()])

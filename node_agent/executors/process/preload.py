@@ -21,6 +21,7 @@ PRELOAD_MODULES = (
     "numpy.random",
     "computemesh.runtime.multiprocessing_pickle",
     "computemesh.runtime.output",
+    "computemesh.runtime.workspace",
 )
 PRELOAD_ATTRIBUTES = ("checkpoint", "progress", "restore", "resume")
 """Lazily loaded functions of `computemesh` that tasks commonly call."""

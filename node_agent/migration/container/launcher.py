@@ -13,6 +13,7 @@ import json
 import os
 import signal
 import sys
+from collections.abc import Callable
 from importlib import import_module
 from typing import NoReturn
 
@@ -46,35 +47,44 @@ def main() -> None:
 def _exec_in_container(container: ContainerConfig, name: str, error_pipe: int) -> NoReturn:
     try:
         os.setsid()
-        if container.lower_priority:
-            lower_own_priority(container.dedicated)
-        # Load these now. Inside the container, root could load code from paths that the user controls.
-        seccomp.library()
-        import_module("resource")
-        enter(container, f"{container.tasks_directory}/{name}")
-        _open_standard_streams()
-        os.chdir(f"{TASK_MOUNT}/home")
-        os.umask(0o022)
-        set_rlimits(
-            Confinement(
-                open_files=container.max_open_files,
-                processes=container.max_processes,
-                max_file_size=container.disk_limit,
-            )
-        )
-        namespaces.drop_bounding_set()
-        os.setgroups([])
-        os.setresgid(container.uid, container.uid, container.uid)
-        os.setresuid(container.uid, container.uid, container.uid)
-        drop_privileges()
-        if container.seccomp:
-            seccomp.deny()
+
+        def enter_container() -> None:
+            enter(container, f"{container.tasks_directory}/{name}")
+            _open_standard_streams()
+            os.chdir(f"{TASK_MOUNT}/home")
+
+        drop_to_task_user(container, enter_container)
         # Python ignores SIGPIPE, and exec would preserve that.
         signal.signal(signal.SIGPIPE, signal.SIG_DFL)
         os.execve(container.command[0], container.command, container.environment)  # noqa: S606
     except BaseException as error:  # The child must not run the parent's code.
         os.write(error_pipe, f"{type(error).__name__}: {error}".encode())
     os._exit(1)
+
+
+def drop_to_task_user(container: ContainerConfig, enter_container: Callable[[], None]) -> None:
+    """Call `enter_container` as root, and then give up all privileges that a task does not have."""
+    if container.lower_priority:
+        lower_own_priority(container.dedicated)
+    # Load these now. Inside the container, root could load code from paths that the user controls.
+    seccomp.library()
+    import_module("resource")
+    enter_container()
+    os.umask(0o022)
+    set_rlimits(
+        Confinement(
+            open_files=container.max_open_files,
+            processes=container.max_processes,
+            max_file_size=container.disk_limit,
+        )
+    )
+    namespaces.drop_bounding_set()
+    os.setgroups([])
+    os.setresgid(container.uid, container.uid, container.uid)
+    os.setresuid(container.uid, container.uid, container.uid)
+    drop_privileges()
+    if container.seccomp:
+        seccomp.deny()
 
 
 def _open_standard_streams() -> None:

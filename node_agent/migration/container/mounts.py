@@ -111,6 +111,9 @@ class ContainerConfig:
     seccomp: bool = True
     dedicated: bool = False  # Whether the machine has no interactive owner to yield to.
     lower_priority: bool = True
+    workspace: tuple[str, ...] = ()
+    """The client's directories that the helper mounts."""
+    cwd: str = ""  # The client's working directory.
 
 
 def configure_container(
@@ -259,6 +262,8 @@ def build_root(container: ContainerConfig) -> None:
             mount_point.mkdir(exist_ok=True)
         else:
             mount_point.touch()
+    for path in container.workspace:
+        Path(f"{root}{path}").mkdir(parents=True, exist_ok=True)
     task_tmp = f"{TASK_MOUNT}/{TMP_DIR}".removeprefix("/")
     for name, target in (("/tmp", task_tmp), ("/run", task_tmp), *container.symlinks):  # noqa: S108
         link = Path(f"{root}{name}")

@@ -25,7 +25,7 @@ import msgspec
 
 from computemesh._version import __version__
 from computemesh.node_agent.migration import MigrationError
-from computemesh.node_agent.migration.container import mounts
+from computemesh.node_agent.migration.container import mounts, workspace
 from computemesh.node_agent.migration.container.mounts import ContainerConfig
 from computemesh.node_agent.migration.criu import cuda, runner
 from computemesh.node_agent.migration.helper.access import Caller, rejection_reason, restrict_container
@@ -171,7 +171,9 @@ def _serve_connection(channel: Channel, caller: Caller, connections: int, module
         stack.callback(processes.kill_children, CLEANUP_TIMEOUT)
         if container.lower_priority and not container.dedicated:
             os.setpriority(os.PRIO_PROCESS, 0, HELPER_NICE)
+        workspace.check_workspace(container, privileged)
         mounts.build_root(container)
+        container = workspace.mount_workspace(container, module_command)
         channel.notify(HelperReady(os.getpid(), container.uid, runner.get_version(criu), cuda.detect(criu).summary))
         criu = runner.wrap_for_user(criu, container.runtime_directory, container.uid)
         server = HelperServer(channel, container, criu, settings.key, module_command)

@@ -16,6 +16,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from importlib.util import find_spec
 from pathlib import Path
 
 import msgspec
@@ -231,6 +232,8 @@ def _list_files() -> Iterator[tuple[Path, str]]:
     for module, file in json.loads(process.stdout).items():
         stem = module.replace(".", "/")
         yield Path(file), f"{stem}/__init__.py" if file.endswith("__init__.py") else f"{stem}.py"
+    if (fuse := find_spec("mfusepy")) is not None and fuse.origin:  # Importing it would need libfuse.
+        yield Path(fuse.origin), "mfusepy.py"
     package = Path(msgspec.__file__).parent
     for path in package.rglob("*"):
         if path.is_file() and path.parent.name != "__pycache__":

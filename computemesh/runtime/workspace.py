@@ -1,0 +1,314 @@
+"""Makes a task's access to the client's files either work or fail clearly.
+
+A client path that a node cannot serve looks like a missing file, and some libraries then continue: Zarr substitutes
+zeros, and `glob.glob` returns an empty list. `PathGuard` therefore checks the paths that Python code uses, and raises
+`WorkspaceError`, which such libraries do not catch. It is not a security boundary. The sandbox is.
+"""
+
+from __future__ import annotations
+
+import errno
+import functools
+import os
+import sys
+import tempfile
+import threading
+from collections.abc import Callable, Sequence
+from contextlib import closing, suppress
+from enum import Enum, auto
+from importlib.machinery import ModuleSpec, PathFinder
+from pathlib import Path
+from types import FrameType
+from typing import Any
+
+import msgspec
+
+from computemesh.exceptions import WorkspaceError
+from computemesh.models.workspace import WORKSPACE_VARIABLE, AccessMode, WorkspaceAccess, is_inside
+from computemesh.protocol.workspace import Exists
+from computemesh.runtime.cluster import CREDENTIALS_VARIABLE
+from computemesh.workspace.connection import WorkspaceClient
+
+SYSTEM_TREES = (
+    "/proc", "/sys", "/dev", "/etc", "/run", "/usr", "/bin", "/sbin", "/lib", "/lib64", "/nix", "/snap", "/var/lib",
+    "/var/cache", "/var/run", "/System", "/Library", "/Applications",
+)  # fmt: skip
+"""Paths in these trees refer to the node."""
+CODE_SUFFIXES = (".py", ".pyc", ".pyx", ".pxd", ".pxi", ">")
+"""Tracebacks look for the client's source files, and for names such as ``<string>``."""
+SHARED_TMP = "/tmp"  # noqa: S108
+PLACEHOLDER_NAME = ".no-workspace"
+"""Ends the name of the empty, read-only working directory of tasks that cannot use the client's."""
+UNAVAILABLE_TEXT = "cannot mount the workspace"
+"""Part of the errors that another node may not have."""
+_WRITE_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_CREAT
+_CLIENT_ERRORS = {
+    errno.ENOTCONN: "the notebook that shared the workspace has disconnected. Keep it connected, or use `mesh.upload`",
+    errno.ETIMEDOUT: "the notebook that shares the workspace stayed unreachable. Reconnect it and run the task again",
+    errno.EACCES: (
+        "the path is excluded from the workspace, is unreadable, or is a symbolic link that leaves it. Check "
+        ".meshignore, or add the link's target to computemesh.workspace.directories"
+    ),
+}
+_OUTSIDE = (
+    "it is outside the workspace. Use a path in the project directory, or add its directory to "
+    "computemesh.workspace.directories and restart the kernel"
+)
+
+_stat = os.stat
+_installed = False
+
+
+class Use(Enum):
+    """The purpose for which a path is used."""
+
+    PROBE = auto()
+    READ = auto()
+    LIST = auto()
+    WRITE = auto()
+
+
+_EVENTS = {
+    "open": Use.READ,
+    "os.listdir": Use.LIST,
+    "os.scandir": Use.LIST,
+    "os.mkdir": Use.WRITE,
+    "sqlite3.connect": Use.READ,
+}
+"""Audit events whose first argument is a path (https://docs.python.org/3/library/audit_events.html)."""
+
+
+def get_access() -> WorkspaceAccess | None:
+    """Return this node's access to the workspace. Return None outside a task, and if the cluster has no workspace."""
+    text = os.environ.get(WORKSPACE_VARIABLE)
+    return msgspec.json.decode(text, type=WorkspaceAccess) if text else None
+
+
+def _create_placeholder() -> Path:
+    """Create and return an empty directory in which writes fail instead of being discarded."""
+    directory = Path(tempfile.mkdtemp(prefix=".", suffix=PLACEHOLDER_NAME))
+    directory.chmod(0o555)
+    return directory
+
+
+def enter_workspace(is_worker: bool = False) -> None:
+    """Change to the client's working directory and check this process's file access, if the cluster has a workspace.
+
+    With `is_worker`, the main thread runs an event loop and must not wait for the client.
+    """
+    global _installed
+    if _installed or (access := get_access()) is None:
+        return
+    _installed = True
+    try:
+        os.chdir(access.cwd if access.provides(access.cwd) else _create_placeholder())
+    except OSError:  # The directory was removed, or the owner's storage lacks it.
+        os.chdir(_create_placeholder())
+    guard = PathGuard(access, _list_node_directories(), _exists_on_client, threading.get_ident() if is_worker else None)
+    sys.addaudithook(guard.handle_event)
+    os.stat = _wrap_stat(guard)
+    for functions in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks):
+        functions.add(os.stat)
+    if access.provides(access.cwd):
+        sys.meta_path.append(_WorkspaceFinder(access.cwd))
+
+
+def _list_node_directories() -> tuple[str, ...]:
+    paths = [sys.prefix, sys.base_prefix, *sys.path, tempfile.gettempdir(), os.environ.get("HOME", "")]
+    paths += [os.environ.get(CREDENTIALS_VARIABLE, ""), *os.environ.get("PATH", "").split(os.pathsep)]
+    return (*SYSTEM_TREES, *(os.path.normpath(path) for path in paths if path.startswith("/") and path != "/"))
+
+
+def _exists_on_client(path: str) -> bool:
+    # The connection is closed at once, because an open one prevents migration.
+    with closing(WorkspaceClient(Path(os.environ[CREDENTIALS_VARIABLE]))) as client, suppress(FileNotFoundError):
+        client.call(Exists(os.fsencode(path)))
+        return True
+    return False
+
+
+def _exists_on_node(path: str) -> bool:
+    try:
+        _stat(path)
+    except (OSError, ValueError):
+        return False
+    return True
+
+
+class PathGuard:
+    """Raises `WorkspaceError` for the use of a client path that this node cannot serve.
+
+    Parameters
+    ----------
+    node_directories
+        Paths in these directories refer to the node, unless they lie in the workspace.
+    exists_on_client
+        Asks the client whether a path exists. It raises `OSError` if the client does not answer.
+    event_loop_thread
+        The ID of a thread that must not wait for the client. Its paths are not checked.
+    """
+
+    def __init__(
+        self,
+        access: WorkspaceAccess,
+        node_directories: Sequence[str],
+        exists_on_client: Callable[[str], bool],
+        event_loop_thread: int | None = None,
+    ) -> None:
+        self._access, self._exists_on_client = access, exists_on_client
+        self.event_loop_thread = event_loop_thread
+        self._node_prefixes = tuple(f"{path}/" for path in (*node_directories, *access.storage))
+
+    def handle_event(self, event: str, arguments: tuple[Any, ...]) -> None:
+        """Check the path of an audit event."""
+        if event in _EVENTS:
+            use = Use.WRITE if event == "open" and arguments[2] & _WRITE_FLAGS else _EVENTS[event]
+            # The event of `os.open` omits `dir_fd`, which `shutil.rmtree` uses to enter directories.
+            if event == "open" and use is Use.READ and arguments[1] is None and not str(arguments[0]).startswith("/"):
+                return
+            self.check("." if arguments[0] is None else arguments[0], use)
+
+    def resolve(self, name: object) -> str:
+        """Return the absolute path that `name` has on the client, or an empty string if it is not a path."""
+        if not isinstance(name, str | bytes | os.PathLike):
+            return ""
+        path = os.fsdecode(name)
+        if not path.startswith("/"):
+            try:
+                cwd = os.getcwd()  # noqa: PTH109 - this runs for each file access
+            except OSError:
+                return ""
+            path = f"{self._access.cwd if cwd.endswith(PLACEHOLDER_NAME) else cwd}/{path}"
+        return os.path.normpath(path)
+
+    def is_mounted(self, path: str) -> bool:
+        """Return whether an access to `path` waits for the client."""
+        directory = self._access.find(path)
+        return directory is not None and directory.mode is AccessMode.MOUNT
+
+    def check(self, name: object, use: Use) -> None:
+        """Raise `WorkspaceError` if this use of `name` would not see or change the client's file."""
+        if threading.get_ident() == self.event_loop_thread:
+            return
+        path = self.resolve(name)
+        directory = self._access.find(path)
+        if directory is not None and directory.mode is not AccessMode.NONE:
+            if directory.mode is AccessMode.DIRECT:
+                self._check_direct(path, use, directory.writable)
+            elif use is Use.LIST:
+                with suppress(OSError):
+                    os.stat(path)  # noqa: PTH116 - the wrapper raises the errors that `glob.glob` would ignore
+            return
+        if not path or f"{path}/".startswith(self._node_prefixes) or _is_incidental(path, use):
+            return
+        try:
+            conflict = self._refers_to_client(path, use, in_workspace=directory is not None)
+        except OSError as error:
+            if is_inside(path, (SHARED_TMP,)) and use is Use.WRITE:
+                return  # Scratch files must not depend on the client.
+            raise self._fail(path, _CLIENT_ERRORS.get(error.errno or 0, str(error))) from None
+        if conflict and directory is not None:
+            remedy = "Use another node, or ask its owner to run `mesh doctor`"
+            raise self._fail(path, f"it {UNAVAILABLE_TEXT}, because {directory.reason}. {remedy}")
+        if conflict:
+            raise self._fail(path, _OUTSIDE)
+
+    def _check_direct(self, path: str, use: Use, writable: bool) -> None:
+        if use is Use.WRITE and not writable and not _is_incidental(path, use) and not Path(path).is_dir():
+            raise self._fail(path, "the directory is read-only on this node")
+        if self._access.find(target := os.path.realpath(path)) is None:
+            self.check(target, use)  # The node may lack the target of a symbolic link.
+
+    def _refers_to_client(self, path: str, use: Use, in_workspace: bool) -> bool:
+        if in_workspace:
+            return use is Use.WRITE or self._exists_on_client(path)
+        if _exists_on_node(path):
+            # The node has the parents of the workspace, but not their other entries.
+            return use is Use.LIST and self._leads_to_workspace(path)
+        for scratch in (SHARED_TMP, *self._access.scratch):
+            if path.startswith(f"{scratch}/"):
+                entry = f"{scratch}/{path[len(scratch) + 1 :].partition('/')[0]}"
+                if _exists_on_node(entry) and not self._leads_to_workspace(entry):
+                    return False  # The node has created this directory.
+        if use is not Use.WRITE:
+            return self._exists_on_client(path)
+        while not _exists_on_node(parent := os.path.dirname(path)):  # noqa: PTH120
+            path = parent
+        # A new name in a writable directory is a scratch file, unless the client has created it.
+        return not os.access(parent, os.W_OK) or self._exists_on_client(path)
+
+    def _leads_to_workspace(self, path: str) -> bool:
+        shared = (directory.path for directory in self._access.directories)
+        return any(is_inside(other, (path,)) for other in (*shared, self._access.cwd))
+
+    def check_error(self, name: object, error: OSError) -> None:
+        """Raise `WorkspaceError` if `error` from `os.stat` does not mean that the client lacks the file."""
+        path = self.resolve(name)
+        if not self.is_mounted(path):
+            self.check(name, Use.PROBE)
+        elif error.errno in _CLIENT_ERRORS and not _is_incidental(path, Use.PROBE):
+            raise self._fail(path, _CLIENT_ERRORS[error.errno]) from None
+
+    def _fail(self, path: str, reason: str) -> WorkspaceError:
+        return WorkspaceError(f"Node {self._access.node} cannot use {path}: {reason}.")
+
+
+def _is_incidental(path: str, use: Use) -> bool:
+    """Return whether libraries look for such a path by themselves, and are right to continue without it."""
+    name = path.rpartition("/")[2]
+    if "/__pycache__" in path or name.startswith(":memory:"):
+        return True
+    if use is Use.WRITE:
+        return False
+    if use is Use.PROBE and (name.endswith(CODE_SUFFIXES) or name == "pyproject.toml" or is_inside(path, ("/opt",))):
+        return True
+    return name.startswith(".")
+
+
+def _wrap_stat(guard: PathGuard) -> Callable[..., os.stat_result]:
+    """Return a replacement for `os.stat`, which has no audit event. `os.path.exists` and `pathlib` use it."""
+
+    @functools.wraps(_stat, assigned=("__name__", "__qualname__", "__doc__"))
+    def stat(path: Any, *, dir_fd: int | None = None, follow_symlinks: bool = True) -> os.stat_result:
+        # Dask's profiler and tracebacks look up source files on the event loop.
+        on_loop = threading.get_ident() == guard.event_loop_thread
+        if (
+            on_loop
+            and sys._getframe(1).f_globals.get("__name__") == "linecache"
+            and guard.is_mounted(guard.resolve(path))
+        ):
+            raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
+        try:
+            return _stat(path, dir_fd=dir_fd, follow_symlinks=follow_symlinks)
+        except OSError as error:
+            if dir_fd is None:
+                guard.check_error(path, error)
+            raise
+
+    stat.__module__ = "os"  # The function is then pickled by name.
+    return stat
+
+
+class _WorkspaceFinder:
+    """Lets the user's code import the modules in the working directory.
+
+    An entry in `sys.path` would make each optional import of a library wait for the client.
+    """
+
+    def __init__(self, directory: str) -> None:
+        self._directory = directory
+        self._installed = (sys.prefix, sys.base_prefix, os.path.dirname(os.__file__))  # noqa: PTH120
+
+    def find_spec(self, name: str, path: Sequence[str] | None = None, _target: object = None) -> ModuleSpec | None:
+        frame: FrameType | None = sys._getframe(1)
+        while frame is not None and str(frame.f_globals.get("__name__")).startswith(("importlib", "_frozen_importlib")):
+            frame = frame.f_back
+        if path is not None or frame is None or self._is_library(frame):
+            return None
+        sys.path_importer_cache.pop(self._directory, None)  # The directory's timestamp is fixed on a mount.
+        return PathFinder.find_spec(name, [self._directory])
+
+    def _is_library(self, frame: FrameType) -> bool:
+        file = frame.f_code.co_filename
+        is_own = str(frame.f_globals.get("__name__")).startswith("computemesh.")
+        return is_own or is_inside(file, self._installed) or "/site-packages/" in file or file.startswith("<frozen")

@@ -1,0 +1,1 @@
+"""Shares the directories of a notebook with its cluster."""
