@@ -40,6 +40,7 @@ from computemesh.kernel.display.reports import (
     rows_from_plugin,
 )
 from computemesh.kernel.display.stream import OutputRouter
+from computemesh.kernel.remote.context import get_shell
 from computemesh.runtime.cluster import CREDENTIALS_VARIABLE, get_task_security, secede_task
 from computemesh.security.credentials import Identity
 from computemesh.security.dask_tls import ClusterSecurity
@@ -58,7 +59,7 @@ _lock = threading.RLock()
 _current: Mesh | None = None
 _task_mesh: Mesh | None = None  # Only in task processes.
 _last_failure: tuple[float, Exception] | None = None  # Monotonic time and error of the last implicit `connect`.
-_warned_local = False
+_local_warning: int | None = None
 
 
 class _HasKey(Protocol):
@@ -412,7 +413,8 @@ def connect(
                 raise
         if _current is not None and _current._client is not mesh._client:
             dask_compat.inherit_default_config(_current._client, mesh._client)
-            _current.close()
+            if not (_current.local and _current._client.futures):  # Closing would cancel these futures.
+                _current.close()
         _current, _last_failure = mesh, None
         return mesh
 
@@ -427,17 +429,19 @@ def get_mesh() -> Mesh:
         return mesh
 
 
-def find_mesh() -> Mesh | None:
+def find_mesh(adopt: bool = True) -> Mesh | None:
     """Return the current connection, use Dask's default client, or connect with the saved credentials.
 
-    If there is no mesh to reach, print the reason once and return None. If a mesh cannot start the cluster, raise.
+    If there is no mesh to reach, print the reason, and return None or the connection to local threads.
+    If a mesh cannot start the cluster, raise.
+    Without `adopt`, ignore the clients that the user has created.
     """
     global _current, _last_failure
     if (mesh := _get_task_mesh()) is not None:
         return mesh
     with _lock:
-        existing = _get_external_client()
-        if _current is not None and not _current.closed and (existing is None or not _current.local):
+        existing = _get_external_client() if adopt else None
+        if _current is not None and not _current.closed and not _current.local and (adopt or _current._owned):
             return _current
         if existing is not None:
             _current = Mesh(existing, owned=False)
@@ -448,16 +452,16 @@ def find_mesh() -> Mesh | None:
             except (NotConnectedError, DriverUnreachableError, AuthenticationError) as error:
                 _last_failure = (time.monotonic(), error)
         _warn_local(_last_failure[1])
-        return None
+        return _current if _current is not None and _current.local and not _current.closed else None
 
 
 def disconnect() -> None:
     """Close the default connection and clear any recorded connection failure."""
-    global _current, _last_failure, _warned_local
+    global _current, _last_failure, _local_warning
     with _lock:
         if _current is not None:
             _current.close()
-        _current, _last_failure, _warned_local = None, None, False
+        _current, _last_failure, _local_warning = None, None, None
 
 
 def _get_task_mesh() -> Mesh | None:
@@ -498,9 +502,12 @@ def _get_external_client() -> Client | None:
 
 
 def _warn_local(error: Exception) -> None:
-    global _warned_local
-    if not _warned_local:
-        _warned_local = True
+    """Say that work runs locally: once without a login, and otherwise once per cell, or each second in a script."""
+    global _local_warning
+    shell = get_shell()
+    occasion = -1 if isinstance(error, NotConnectedError) else shell.execution_count if shell else int(time.monotonic())
+    if occasion != _local_warning:
+        _local_warning = occasion
         print(f"No mesh is available. Running on local threads. {error}", file=sys.stderr)
 
 

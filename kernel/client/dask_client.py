@@ -73,6 +73,8 @@ class MeshClient(Client):
     disconnected_at: float | None = None
 
     def __init__(self, *args: Any, session: ClusterSession | None = None, **kwargs: Any) -> None:
+        if hasattr(self, "_session"):
+            return  # `redirect` has made ``Client()`` return this existing client.
         self._session = session
         self._stop_reason = ""
         super().__init__(*args, **kwargs)  # type: ignore[no-untyped-call]

@@ -133,11 +133,18 @@ def _cell_number(shell: InteractiveShell) -> int:
 
 
 class DefaultSchedulerOverride:
-    """Hook that makes the mesh Dask's default scheduler as soon as Dask is imported."""
+    """Hooks that make the mesh Dask's default scheduler, and the target of ``Client()``, once Dask is imported."""
 
-    def __init__(self) -> None:
+    def __init__(self, namespace: dict[str, Any]) -> None:
+        self._namespace = namespace
         self._setting: dask.config.set | None = None
         self._cancel_hook = when_imported("dask", self._set)
+        self._cancel_redirect = when_imported("distributed", self._redirect)
+
+    def _redirect(self) -> None:
+        from computemesh.kernel.client import redirect
+
+        redirect.enable(self._namespace)
 
     def _set(self) -> None:
         import dask.config
@@ -147,6 +154,11 @@ class DefaultSchedulerOverride:
     def undo(self) -> None:
         """Restore the previous scheduler, unless the setting has been changed since."""
         self._cancel_hook()
+        self._cancel_redirect()
+        if "distributed" in sys.modules:
+            from computemesh.kernel.client import redirect
+
+            redirect.disable()
         if self._setting is None:
             return
         import dask.config
@@ -165,7 +177,7 @@ def load_ipython_extension(shell: InteractiveShell) -> None:
     shell.input_transformers_cleanup.append(add_empty_body)
     matcher = create_matcher(shell, MeshNamesCache(fetch_mesh_names))
     shell.Completer.custom_matchers.append(matcher)
-    _loaded[id(shell)] = DefaultSchedulerOverride(), matcher
+    _loaded[id(shell)] = DefaultSchedulerOverride(shell.user_ns), matcher
 
 
 def unload_ipython_extension(shell: InteractiveShell) -> None:
