@@ -103,6 +103,7 @@ class PlacementSubsystem:
         """Retry queued tasks."""
         if grown := self.slots.update(workers):
             self.queue.start_unconstrained_soon()
+        self.queue.check_allowlists()
         self.queue.report_unschedulable()
         self.queue.start_waiting_soon()
         self.fill_slots_soon()
@@ -219,7 +220,7 @@ class LifecycleSubsystem:
         self.preemption = PreemptionHandler(
             scheduler, registry, failures, recovery.attribution, duplicates, speculation.can_duplicate
         )
-        self.reattachment = TaskReattachment(adapter, duplicates, failures, speculation.can_reattach)
+        self.reattachment = TaskReattachment(adapter, registry, duplicates, failures, speculation.can_reattach)
         self.migration = MigrationCoordinator(
             adapter,
             registry,

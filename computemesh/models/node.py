@@ -130,6 +130,10 @@ class TaskAllowlist:
     def __bool__(self) -> bool:
         return self != ALLOW_ALL_TASKS
 
+    def allows_executor(self, name: str) -> bool:
+        """Return whether tasks may run on the executor `name`."""
+        return self.executors is None or name in self.executors
+
 
 ALLOW_ALL_TASKS = TaskAllowlist()
 

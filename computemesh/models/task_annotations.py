@@ -42,7 +42,7 @@ class TaskOptionsReader:
         """The function of the last task without options. A fast path, since most tasks of a graph share one."""
 
     def read(self, run_spec: object, annotations: Mapping[str, object] | None) -> TaskOptions:
-        """Return the options of a task.
+        """Return the options of a task. Only a plain Dask task gets the object `DEFAULT_TASK_OPTIONS` itself.
 
         Raises
         ------
@@ -89,11 +89,12 @@ class TaskOptionsReader:
     @staticmethod
     def is_mesh_task(run_spec: object, annotations: Mapping[str, object] | None) -> bool:
         """Return whether a task was created by ``@mesh.task`` or ``%%mesh``, with or without options."""
-        if annotations and OPTIONS_ANNOTATION in annotations:
-            return True
-        attributes: list[object] = []
-        _collect_options(run_spec, attributes, 0)
-        return bool(attributes)
+        return bool(annotations and OPTIONS_ANNOTATION in annotations) or _is_decorated(run_spec)
+
+    @staticmethod
+    def prefers_process(run_spec: object) -> bool:
+        """Return whether a task calls a ``@mesh.task`` function, and no part of Dask that needs the worker."""
+        return _is_decorated(run_spec) and not _is_dask_internal(run_spec)
 
     def _parse(self, raw: Any) -> TaskOptions:
         try:
@@ -107,6 +108,12 @@ class TaskOptionsReader:
                 self._cache.clear()
             self._cache[cache_key] = options
         return options
+
+
+def _is_decorated(run_spec: object) -> bool:
+    attributes: list[object] = []
+    _collect_options(run_spec, attributes, 0)
+    return bool(attributes)
 
 
 def _is_dask_internal(run_spec: object) -> bool:

@@ -21,6 +21,8 @@ from computemesh.models.requirements import (
 from computemesh.utils.time import parse_duration
 
 EXECUTORS = ("thread", "process")
+ANY_EXECUTOR = "any"
+"""Stands for both executors in placement. Users cannot request it."""
 OPTIONS_ATTRIBUTE = "__mesh__"
 """The function attribute in which ``@mesh.task`` stores the options for the scheduler plugin."""
 AUTO = "auto"

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 
 from computemesh.models.node import HarvestState, Health, Node, TaskAllowlist
 from computemesh.models.requirements import Requirement
+from computemesh.models.task_options import ANY_EXECUTOR, EXECUTORS
 from computemesh.utils.formatting import format_size
 
 _HARVEST_REASONS = {  # A node's "harvest" state says whether the mesh may use it now.
@@ -103,7 +104,8 @@ def allowlist_violation(allowlist: TaskAllowlist, pool: str, executor: str, user
         return f"only accepts tasks from user {_join_names(allowlist.users)}"
     if allowlist.pools is not None and pool not in allowlist.pools:
         return f"only accepts tasks for pool {_join_names(allowlist.pools)}"
-    if allowlist.executors is not None and (executor or "thread") not in allowlist.executors:
+    executors = EXECUTORS if executor == ANY_EXECUTOR else (executor or "thread",)
+    if allowlist.executors is not None and set(executors).isdisjoint(allowlist.executors):
         return f"only accepts tasks with executor {_join_names(allowlist.executors)}"
     return ""
 

@@ -117,10 +117,13 @@ class AddLibrary(Message, frozen=True, kw_only=True, tag="add-library"):
     directory: str
 
 
-class SetMigratableDefault(Message, frozen=True, kw_only=True, tag="set-migratable-default"):
-    """Set whether new tasks run in migratable processes by default."""
+class SetTaskDefaults(Message, frozen=True, kw_only=True, tag="set-task-defaults"):
+    """Apply the owner's policy to new tasks that request no executor."""
 
-    enabled: bool
+    migratable: bool = False
+    """Whether they run in migratable processes."""
+    processes: bool = True
+    """Whether those that prefer a task process get one."""
 
 
 class ListTaskProcesses(Message, frozen=True, kw_only=True, tag="list-task-processes"):
@@ -152,7 +155,7 @@ AgentToWorker = (
     | UpdateCredentials
     | PackagesAdded
     | AddLibrary
-    | SetMigratableDefault
+    | SetTaskDefaults
     | Retire
     | ProcessStarted
     | ProcessExited

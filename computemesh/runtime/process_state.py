@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import concurrent.futures.thread
 import contextlib
 import os
+import random
 import signal
+import struct
+import sys
 import threading
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -18,6 +22,8 @@ SIGNALS = tuple(
 """Signals whose handlers are restored after a task. The executor handles SIGINT itself."""
 INTERNAL_THREAD_PREFIX = "computemesh-"
 """Name prefix of ComputeMesh's own threads, which may briefly outlive a task."""
+_POOL_LOOP = vars(concurrent.futures.thread)["_worker"].__code__
+_NUMPY_SEED = struct.Struct("4I")
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,9 +36,16 @@ class SavedProcessState:
     threads: int = field(default_factory=lambda: _count_user_threads())
     umask: int = field(default_factory=lambda: _get_umask())
     handlers: dict[int, Any] = field(default_factory=lambda: {number: signal.getsignal(number) for number in SIGNALS})
+    streams: tuple[Any, ...] = field(default_factory=lambda: (sys.stdin, sys.stdout, sys.stderr))
 
     def restore(self) -> None:
-        """Restore the working directory, umask, signal handlers and environment variables."""
+        """Restore the working directory, umask, signal handlers, standard streams and environment variables.
+
+        Also reseed the global random generators, and reset the state of some libraries.
+        """
+        sys.stdin, sys.stdout, sys.stderr = self.streams
+        _reseed_global_generators()
+        _reset_libraries()
         with contextlib.suppress(OSError):
             os.chdir(self.cwd)
         os.umask(self.umask)
@@ -60,6 +73,22 @@ class SavedProcessState:
         return False
 
 
+def _reseed_global_generators() -> None:
+    """Give the next task its own random stream, even after a fork or after an earlier task has set a seed."""
+    random.seed(int.from_bytes(os.urandom(16)))
+    if (numpy_random := sys.modules.get("numpy.random")) is not None:
+        numpy_random.seed(_NUMPY_SEED.unpack(os.urandom(_NUMPY_SEED.size)))  # ten times as fast as seed()
+    if (torch_random := sys.modules.get("torch.random")) is not None:
+        torch_random.seed()
+
+
+def _reset_libraries() -> None:
+    if (multiprocessing := sys.modules.get("multiprocessing")) is not None:
+        multiprocessing.set_start_method(None, force=True)  # A second call by a task would raise an error.
+    if (pyplot := sys.modules.get("matplotlib.pyplot")) is not None and pyplot.get_fignums():
+        pyplot.close("all")  # The next task would draw into an open figure.
+
+
 def _raw_environment() -> dict[Any, Any]:
     """Return the undecoded environment. Decoding it for a comparison takes as long as a short task."""
     data: dict[Any, Any] = vars(os.environ)["_data"]
@@ -74,4 +103,16 @@ def _get_umask() -> int:
 
 
 def _count_user_threads() -> int:
-    return sum(not thread.name.startswith(INTERNAL_THREAD_PREFIX) for thread in threading.enumerate())
+    threads = (thread for thread in threading.enumerate() if not thread.name.startswith(INTERNAL_THREAD_PREFIX))
+    return sum(not _is_idle_helper(thread) for thread in threads)
+
+
+def _is_idle_helper(thread: threading.Thread) -> bool:
+    """Return whether a library keeps this thread for later calls: tqdm's monitor, fsspec's loop or an idle pool."""
+    if thread is threading.main_thread():
+        return False
+    if thread.name == "fsspecIO" or type(thread).__module__.startswith("tqdm."):
+        return True
+    frame = sys._current_frames().get(thread.ident or 0)
+    # `WorkItem.run` in the same module is the innermost frame while a pool runs a C function.
+    return frame is not None and frame.f_code is _POOL_LOOP

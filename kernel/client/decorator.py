@@ -278,8 +278,8 @@ def task(
     priority : int, default 0
         Among one user's tasks, those with higher priority start first.
     executor : {"thread", "process"}, optional
-        Run in a worker thread or in a separate process. `timeout`, `migrate` and snapshots require a process.
-        `replicas` and `quorum` use one by default.
+        Run in a worker thread or in a task process. The default is a process, or a thread on a node that offers none.
+        `timeout`, `migrate` and snapshots require a process.
 
     Returns
     -------

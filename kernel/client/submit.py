@@ -7,7 +7,7 @@ from __future__ import annotations
 import sys
 import uuid
 from collections.abc import Callable, Coroutine, Generator, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, Unpack, overload
 
@@ -30,7 +30,7 @@ from computemesh.kernel.remote.call import get_function_name, pack_arguments, pa
 from computemesh.kernel.serialization.blobs import MIN_SHARED_SIZE, submit_shared
 from computemesh.kernel.serialization.modules import local_modules_by_value
 from computemesh.models.task_options import parse_replica_count, serialize_comparator
-from computemesh.protocol.dask_extensions import MIGRATABLE_EXECUTOR
+from computemesh.protocol.dask_extensions import MIGRATABLE_EXECUTOR, PREFER_PROCESS_ANNOTATION
 
 if TYPE_CHECKING:
     from computemesh.kernel.magics.handle import MeshJob
@@ -231,8 +231,8 @@ def as_completed(futures: Iterable[Future[Any]], *, with_results: bool = False) 
 def cancel(futures: Future[Any] | Iterable[object] | Job | MeshJob) -> None:
     """Cancel futures or a job.
 
-    Pending tasks never start. Tasks on the process executor are terminated. Tasks on the thread executor run to
-    completion, and their results are discarded.
+    Pending tasks never start, and running tasks are terminated. Tasks in worker threads, such as plain Dask tasks, run
+    to completion, and their results are discarded.
 
     Parameters
     ----------
@@ -241,7 +241,7 @@ def cancel(futures: Future[Any] | Iterable[object] | Job | MeshJob) -> None:
 
     Examples
     --------
-    >>> future = mesh.submit(time.sleep, 60, executor="process")  # doctest: +SKIP
+    >>> future = mesh.submit(time.sleep, 60)  # doctest: +SKIP
     >>> mesh.cancel(future)  # doctest: +SKIP
     """
     from computemesh.kernel.magics.handle import is_job
@@ -439,7 +439,9 @@ def submit_calls(
     data = shared.data
     is_shared = len(calls) > 1 and len(data) >= MIN_SHARED_SIZE
     payload = submit_shared(client, data, f"{prefix}_function-{token}") if is_shared else data
-    arguments = [(payload, list(shared.futures), call.data, list(call.futures)) for call in calls]
+    arguments = [
+        (payload, list(shared.futures), call.data, list(call.futures)) for call in calls
+    ]
     # Dask implements retries and priority. The scheduler plugin reads the other options from an annotation.
     dask_options = {"retries": spec.pop("retries", None), "priority": spec.pop("priority", 0), "pure": False}
     with _annotate(spec):
@@ -505,4 +507,7 @@ def _annotate(spec: dict[str, Any]) -> AbstractContextManager[object]:
     if "agree" in spec:
         with local_modules_by_value():
             spec = spec | {"agree": serialize_comparator(spec["agree"])}
-    return dask.annotate(mesh=spec) if spec else nullcontext()
+    annotations: dict[str, object] = {"mesh": spec} if spec else {}
+    if "executor" not in spec:
+        annotations[PREFER_PROCESS_ANNOTATION] = True
+    return dask.annotate(**annotations)

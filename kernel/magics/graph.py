@@ -7,7 +7,6 @@ executes in sequence. A *slot* is one worker thread.
 from __future__ import annotations
 
 import hashlib
-import uuid
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -26,7 +25,7 @@ from computemesh.kernel.serialization.blobs import MIN_SHARED_SIZE, submit_share
 from computemesh.kernel.serialization.pickler import Packed
 from computemesh.models.requirements import Requirement
 from computemesh.models.task_options import CheckpointOption
-from computemesh.protocol.dask_extensions import REUSE_GROUP_ANNOTATION
+from computemesh.protocol.dask_extensions import LOOP_ANNOTATION
 
 MIN_RUNS_TO_CHUNK = 32
 """Loops with fewer items use one task per item."""
@@ -91,8 +90,6 @@ class CellGraph:
         self._data: bytes | Future[Any] = shared.data
         self._submissions = 0  # Gives resubmitted chunks new keys.
         self._job_label = current_job_label()
-        self._reuse_group = uuid.uuid4().hex
-        """Must be unguessable, because tasks of the same reuse group can share a process."""
         self.runs: list[Any] = [None] * len(items)
         """Future of the task that executes each run."""
         self.outcomes: list[Any] = [None] * len(items)
@@ -146,11 +143,11 @@ class CellGraph:
 
     @contextmanager
     def _annotate(self, node: str = "") -> Iterator[None]:
-        reuse = {REUSE_GROUP_ANNOTATION: self._reuse_group} if len(self._items) > 1 else {}
+        loop = {LOOP_ANNOTATION: True} if len(self._items) > 1 else {}
         annotation = _build_annotation(self._options)
         if self._options.nodes_by_name and (node or self._options.nodes):
             annotation["nodes"] = [node] if node else list(self._options.nodes)
-        with use_job_label(self._job_label), dask.annotate(mesh=annotation, **reuse):
+        with use_job_label(self._job_label), dask.annotate(mesh=annotation, **loop):
             yield
 
     def _run_arguments(self, index: int) -> tuple[object, ...]:

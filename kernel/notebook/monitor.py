@@ -26,6 +26,7 @@ from computemesh.kernel.notebook.files import missing_file_hint, to_task_argumen
 from computemesh.kernel.notebook.job import NotebookJob, NotebookOutcome, read_chunk, write_start_permit
 from computemesh.kernel.notebook.task import run_notebook
 from computemesh.kernel.remote.context import format_worker_name
+from computemesh.protocol.dask_extensions import NEW_PROCESS_ANNOTATION
 from computemesh.utils.errors import log_and_suppress
 
 if TYPE_CHECKING:
@@ -309,7 +310,8 @@ class NotebookMonitor:
         state = client.scatter(self._checkpoint.state, hash=False) if self._checkpoint is not None else None
         files = to_task_argument(client, self._files)
         with self._mesh.outputs.subscribe(client, job.submission_id) as messages:
-            with dask.annotate(mesh={"executor": "process", "speculation": False}):
+            # The kernel is a fork of the task process, and must not inherit the state of earlier tasks.
+            with dask.annotate(mesh={"executor": "process", "speculation": False}, **{NEW_PROCESS_ANNOTATION: True}):
                 future = client.submit(run_notebook, job, state, files, key=f"notebook-{job.submission_id}", pure=False)
             try:
                 while not future.done():

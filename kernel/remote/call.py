@@ -8,13 +8,15 @@ from __future__ import annotations
 import asyncio
 import inspect
 from collections.abc import Callable, Mapping, Sequence
+from types import NoneType
 from typing import Any
 
 from computemesh.exceptions import InvalidRequirementError, SerializationError
 from computemesh.kernel.client.upload_cache import Uploader
 from computemesh.kernel.client.uploads import Uploads, with_files
-from computemesh.kernel.remote.context import FILES_KEY, in_working_directory
+from computemesh.kernel.remote.context import FILES_KEY, in_own_process, in_working_directory
 from computemesh.kernel.remote.tracebacks import first_line
+from computemesh.kernel.serialization.modules import WithBundles, record_bundles
 from computemesh.kernel.serialization.pickler import Packed, Packer, unpack
 
 FUNCTION_KEY = "__mesh_function__"
@@ -22,18 +24,23 @@ FUNCTION_KEY = "__mesh_function__"
 _ARGUMENTS_KEY = "__mesh_arguments__"
 
 
-def run_call(function: bytes, values: Sequence[Any], arguments: bytes, argument_values: Sequence[Any]) -> Any:
+def run_call(
+    function: bytes, values: Sequence[Any], arguments: bytes, argument_values: Sequence[Any]
+) -> Any:
     """Deserialize and run a call.
 
     `function` and `arguments` come from `pack_function` and `pack_arguments`. `values` and `argument_values` are the
     results of the futures that they contain.
     """
-    keywords = unpack(function, {"__name__": "__main__"}, values)
-    keywords |= unpack(arguments, {"__name__": "__main__"}, argument_values)
+    with record_bundles() as bundles:
+        keywords = unpack(function, {"__name__": "__main__"}, values)
+        keywords |= unpack(arguments, {"__name__": "__main__"}, argument_values)
     args, kwargs = keywords.pop(_ARGUMENTS_KEY)
     func = keywords.pop(FUNCTION_KEY)
     with in_working_directory(keywords.pop(FILES_KEY, None)):
-        return resolve_result(func(*args, **keywords, **kwargs))
+        result = resolve_result(func(*args, **keywords, **kwargs))
+    needs_bundles = bundles and in_own_process() and type(result) not in (NoneType, bool, int, float, str, bytes)
+    return WithBundles(result, bundles) if needs_bundles else result
 
 
 def resolve_result(result: Any) -> Any:

@@ -18,6 +18,8 @@ from computemesh.kernel.remote.descriptors import DescriptorCapture
 from computemesh.kernel.remote.hooks import patch_ipython, patch_tqdm, patch_warnings, patch_widgets
 from computemesh.kernel.remote.sink import BATCH_SECONDS, OutputSink, current_sink, use_sink
 
+_MATPLOTLIB_BACKEND = "module://computemesh.kernel.remote.mpl_backend"
+
 _process_descriptors: DescriptorCapture | None = None
 _capture_count = 0
 _captures_lock = threading.Lock()
@@ -175,7 +177,12 @@ def _restore_streams() -> None:
 def _configure_plotting(own_process: bool) -> None:
     """Select plotting backends that display in the notebook, unless a shared process already has one."""
     if own_process or ("matplotlib.pyplot" not in sys.modules and get_shell() is None):
-        os.environ["MPLBACKEND"] = "module://computemesh.kernel.remote.mpl_backend"
-    if "plotly" not in sys.modules:
+        os.environ["MPLBACKEND"] = _MATPLOTLIB_BACKEND
+    if own_process or "plotly" not in sys.modules:
         # By default, `fig.show()` would try to open a browser on the node.
         os.environ.setdefault("PLOTLY_RENDERER", "plotly_mimetype")
+    # The libraries read these variables on import, which an earlier task in this process may have done.
+    if own_process and "matplotlib" in sys.modules:
+        sys.modules["matplotlib"].use(_MATPLOTLIB_BACKEND)
+    if own_process and "plotly.io" in sys.modules:
+        sys.modules["plotly.io"].renderers.default = os.environ["PLOTLY_RENDERER"]

@@ -14,6 +14,7 @@ import hashlib
 import importlib
 import importlib.util
 import logging
+import operator
 import os
 import pickle
 import shutil
@@ -23,6 +24,7 @@ import tempfile
 import threading
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import lru_cache
 from importlib.machinery import PathFinder
@@ -42,12 +44,16 @@ MAX_PACKAGE_SIZE = 20_000_000
 MAX_BUNDLES = 8
 """Number of extracted bundles above which a process deletes unused ones."""
 IGNORED_DIRECTORIES = frozenset({"__pycache__", ".git", ".ipynb_checkpoints", "node_modules", ".venv"})
+_DIRECTORY_PREFIX = "mesh-modules-"
+_EXTRACTION_TIME = 1e9
+"""The modification time of extracted files. A task process would import a recently changed file again."""
 
 _registry_lock = threading.RLock()
 _by_value_active = False
 _bundle_lock = threading.Lock()
-_active: dict[str, tuple[str, str]] = {}
-"""The digest and directory of the bundle that provides each top-level module."""
+_activated: ContextVar[list[bytes] | None] = ContextVar("computemesh_activated", default=None)
+_active: dict[str, str] = {}
+"""The directory of the bundle that provides each top-level module."""
 _directories: dict[str, str] = {}
 """Extracted bundles by digest."""
 
@@ -219,23 +225,67 @@ def _find_source_imports(source: bytes) -> frozenset[str]:
 
 def activate(data: bytes) -> None:
     """Extract a serialized bundle on a node and put it first on ``sys.path``."""
-    digest = hashlib.sha256(data).hexdigest()
+    if (activated := _activated.get()) is not None:
+        activated.append(data)
+    digest = hashlib.sha256(data).hexdigest()[:32]
     files: tuple[tuple[str, bytes], ...] = pickle.loads(data)  # noqa: S301 - sent by the job's own user
     names = {path.partition("/")[0].removesuffix(".py") for path, _ in files}
     with _bundle_lock:
-        if all(_active.get(name, ("", ""))[0] == digest for name in names):
-            return
         directory = _directories.get(digest) or _extract_bundle(digest, files)
-        for name in names:
+        outdated = [name for name in names if name in sys.modules and digest not in _get_location(sys.modules[name])]
+        # A task process resets sys.path before each task.
+        if not outdated and sys.path[:1] == [directory]:
+            return
+        for name in names if outdated else ():
             _unload_module(name)
-            _active[name] = (digest, directory)
-        unused = set(_directories.values()) - {path for _, path in _active.values()}
+        _active.update(dict.fromkeys(names, directory))
+        unused = set(_directories.values()) - set(_active.values())
         sys.path[:] = [directory, *(path for path in sys.path if path != directory and path not in unused)]
         importlib.invalidate_caches()
 
 
+def _get_location(module: ModuleType) -> str:
+    return str(getattr(module, "__file__", None) or next(iter(getattr(module, "__path__", ())), ""))
+
+
+@contextmanager
+def record_bundles() -> Iterator[list[bytes]]:
+    """Yield a list that receives the serialized bundles that the block activates."""
+    activated: list[bytes] = []
+    token = _activated.set(activated)
+    try:
+        yield activated
+    finally:
+        _activated.reset(token)
+
+
+class WithBundles:
+    """Unpickles as `value`, after activating `bundles`. A worker needs them to load the result of a task process."""
+
+    def __init__(self, value: object, bundles: Sequence[bytes]) -> None:
+        self._value, self._bundles = value, bundles
+
+    def __reduce__(self) -> tuple[object, ...]:
+        # Pickle loads the items of a list in order.
+        return operator.getitem, ([*map(_Activation, self._bundles), self._value], -1)
+
+    def __sizeof__(self) -> int:
+        from dask.sizeof import sizeof
+
+        size: int = sizeof(self._value)
+        return size
+
+
+class _Activation:
+    def __init__(self, bundle: bytes) -> None:
+        self._bundle = bundle
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return activate, (self._bundle,)
+
+
 def _extract_bundle(digest: str, files: tuple[tuple[str, bytes], ...]) -> str:
-    directory = Path(tempfile.mkdtemp(prefix="mesh-modules-"))
+    directory = Path(tempfile.mkdtemp(prefix=f"{_DIRECTORY_PREFIX}{digest}-"))
     for path, content in files:
         target = directory.joinpath(*Path(path).parts)
         if Path(path).is_absolute() or ".." in Path(path).parts:
@@ -244,6 +294,8 @@ def _extract_bundle(digest: str, files: tuple[tuple[str, bytes], ...]) -> str:
             )
         target.parent.mkdir(parents=True, exist_ok=True)
         target.write_bytes(content)
+    for entry in directory.rglob("*"):
+        os.utime(entry, (_EXTRACTION_TIME, _EXTRACTION_TIME))
     if not _directories:
         atexit.register(_remove_bundles)
     _directories[digest] = str(directory)
@@ -252,7 +304,7 @@ def _extract_bundle(digest: str, files: tuple[tuple[str, bytes], ...]) -> str:
 
 
 def _prune_bundles() -> None:
-    in_use = {directory for _, directory in _active.values()}
+    in_use = set(_active.values())
     for digest, directory in list(_directories.items())[:-1]:  # The newest bundle is about to be activated.
         if len(_directories) > MAX_BUNDLES and directory not in in_use:
             shutil.rmtree(_directories.pop(digest), ignore_errors=True)
@@ -268,7 +320,7 @@ def _unload_module(name: str) -> None:
     module = sys.modules.get(name)
     if module is None:
         return
-    if name not in _active and (file := getattr(module, "__file__", None)):
+    if name not in _active and (file := getattr(module, "__file__", None)) and _DIRECTORY_PREFIX not in file:
         logger.warning("Using the client's module %s instead of %s", name, file)
     for loaded in list(sys.modules):
         if loaded == name or loaded.startswith(f"{name}."):

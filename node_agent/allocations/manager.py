@@ -14,6 +14,7 @@ from random import Random
 from computemesh.environments.builder import EnvironmentBuilder
 from computemesh.models.clusters import AllocationStatus
 from computemesh.models.environment import Package
+from computemesh.models.node import TaskAllowlist
 from computemesh.node_agent.allocations.allocation import Allocation
 from computemesh.node_agent.allocations.builds import BuildRunner
 from computemesh.node_agent.allocations.library import LibraryManager
@@ -25,6 +26,7 @@ from computemesh.node_agent.worker.supervisor import WorkerHooks, WorkerSupervis
 from computemesh.node_agent.workspace.support import WorkspaceSupport
 from computemesh.protocol.agent import ConfigureAllocation, LibraryReport, SetAllocations
 from computemesh.protocol.base import NodeEvent
+from computemesh.protocol.worker import SetTaskDefaults
 from computemesh.utils.errors import log_and_suppress
 
 logger = logging.getLogger(__name__)
@@ -78,7 +80,7 @@ class AllocationManager:
         self._removals: dict[Allocation, asyncio.Task[None]] = {}
         self._listeners: list[Callable[[Allocation], None]] = []
         self._users: tuple[str, ...] | None = None
-        self._migratable_default = False
+        self._task_defaults = SetTaskDefaults()
         self._grace_period = 0.0
         self._at_quota: tuple[str, ...] = ()
         self._blocking_since: dict[str, float] = {}
@@ -140,11 +142,12 @@ class AllocationManager:
                 allocation.granted = message.slots[allocation.cluster]
         self.update()
 
-    def apply_policy(self, users: tuple[str, ...] | None, migratable_default: bool) -> None:
-        """Stop the allocations of all but `users` (None allows everyone), and set whether tasks are migratable."""
-        self._users, self._migratable_default = users, migratable_default
+    def apply_policy(self, allowlist: TaskAllowlist, migratable: bool) -> None:
+        """Stop the allocations of users that `allowlist` excludes, and set how tasks run by default."""
+        self._users = allowlist.users
+        self._task_defaults = SetTaskDefaults(migratable=migratable, processes=allowlist.allows_executor("process"))
         for allocation in self:
-            allocation.supervisor.set_migratable_default(migratable_default)
+            allocation.supervisor.set_task_defaults(self._task_defaults)
             if not self._is_allowed(allocation.user):
                 self._remove(allocation, retire=False)
         self.update()
@@ -236,7 +239,7 @@ class AllocationManager:
         workspace = None if spec is None else partial(self._workspaces.select, message.user, spec)
         hooks = WorkerHooks(self._hooks.report, self.update, self._sandboxes.prepare, self._hooks.worker_log, workspace)
         supervisor = WorkerSupervisor(message.credentials, tree, hooks, self._random)
-        supervisor.set_migratable_default(self._migratable_default)
+        supervisor.set_task_defaults(self._task_defaults)
         allocation = Allocation(message, supervisor, self.builder, self._cuda, self.update)
         logger.info("New allocation for %s (cluster %s)", allocation.user, allocation.cluster)
         # A scheduler accepts one worker per node, so the cluster's previous worker must exit first.

@@ -110,7 +110,7 @@ class PolicyEnforcer:
             connection.send_heartbeat()
         self._advertise(connection.info)
         self._resources.set_bandwidth_limit(controller.policy.network_rate)
-        self._allocations.apply_policy(self.task_allowlist.users, controller.policy.migratable)
+        self._allocations.apply_policy(self.task_allowlist, controller.policy.migratable)
         if state is self.state:
             return
         self.state, self._allocations.accepts_new = state, state is not HarvestState.EVICTING

@@ -227,8 +227,9 @@ class _WorkerProcess:
                 self._migratable.handle_message(message)
             case messages.ListTaskProcesses():
                 self._channel.notify(messages.TaskProcessList(processes=self._executor.list_processes()))
-            case messages.SetMigratableDefault():
-                self._executor.migration_defaults.enabled = message.enabled
+            case messages.SetTaskDefaults():
+                self._executor.migration_defaults.enabled = message.migratable
+                self._executor.processes_allowed = message.processes
             case messages.Retire():
                 self._copy_results = message.copy_results
                 self._retiring.set()

@@ -120,7 +120,8 @@ class WorkerSupervisor:
         self._changed = asyncio.Event()
         self._stopping = asyncio.Event()
         self._requeued = asyncio.Event()
-        self._exit_requested = self._migratable_default = False
+        self._exit_requested = False
+        self._task_defaults = messages.SetTaskDefaults()
         self._start_failures = self._events = 0
         self._last_output = b""
 
@@ -177,11 +178,15 @@ class WorkerSupervisor:
         self.occupied_slots = self.tree.slots = max(slots, self.slots)
         self.tree.idle = not self.occupied_slots and not self.running_tasks
 
-    def set_migratable_default(self, enabled: bool) -> None:
-        """Set whether new tasks are migratable without requesting it."""
-        if enabled != self._migratable_default:
-            self._migratable_default = enabled
-            self.send(messages.SetMigratableDefault(enabled=enabled and self.allows_migratable_default))
+    def set_task_defaults(self, defaults: messages.SetTaskDefaults) -> None:
+        """Set how new tasks run if they request no executor."""
+        if defaults != self._task_defaults:
+            self._task_defaults = defaults
+            self._send_task_defaults()
+
+    def _send_task_defaults(self) -> None:
+        defaults = self._task_defaults
+        self.send(defaults if self.allows_migratable_default else msgspec.structs.replace(defaults, migrate=False))
 
     async def check_address(self) -> bool:
         """Restart the worker if the machine has lost its IP address. Return False if the check must be repeated."""
@@ -354,8 +359,7 @@ class WorkerSupervisor:
         self.send(config)
         self._sent_libraries = []
         self.set_library(self._library)
-        if self._migratable_default and self.allows_migratable_default:
-            self.send(messages.SetMigratableDefault(enabled=True))
+        self._send_task_defaults()
         if self._exit_requested or self._stopping.is_set():
             self._kill_worker()  # the request arrived before there was a process
         stderr = cast(asyncio.StreamReader, process.stderr)

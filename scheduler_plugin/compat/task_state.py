@@ -35,6 +35,11 @@ def annotate(ts: TaskState, annotations: Mapping[str, object]) -> None:
     ts.annotations = {**(ts.annotations or {}), **annotations}
 
 
+def has_annotation(ts: TaskState, name: str) -> bool:
+    """Return whether the task has an annotation."""
+    return ts.annotations is not None and name in ts.annotations
+
+
 def remove_annotation(ts: TaskState, name: str) -> None:
     """Remove an annotation if it exists."""
     if ts.annotations and name in ts.annotations:

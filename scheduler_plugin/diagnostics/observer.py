@@ -8,7 +8,7 @@ from dask.typing import Key
 from distributed import metrics
 from distributed.scheduler import Scheduler
 
-from computemesh.protocol.dask_extensions import REUSE_GROUP_ANNOTATION
+from computemesh.protocol.dask_extensions import LOOP_ANNOTATION
 from computemesh.scheduler_plugin.compat import task_state
 from computemesh.scheduler_plugin.diagnostics.explain import PlacementHistory
 from computemesh.scheduler_plugin.diagnostics.job_audit import JobAudit
@@ -64,7 +64,7 @@ class TaskObserver:
         if info is None:
             return seconds
         ts = self._tasks[key]
-        if seconds < MIN_CHUNK_RUNTIME and ts.annotations and REUSE_GROUP_ANNOTATION in ts.annotations:
+        if seconds < MIN_CHUNK_RUNTIME and ts.annotations and LOOP_ANNOTATION in ts.annotations:
             return seconds  # a short chunk of a parallel loop
         prefix = ts.prefix
         self._speeds.observe(prefix.name, info.name, seconds)

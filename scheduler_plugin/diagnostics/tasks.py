@@ -31,7 +31,7 @@ from computemesh.scheduler_plugin.diagnostics.rpc import SchedulerQueries
 from computemesh.scheduler_plugin.diagnostics.task_logs import TaskLogFetcher, strip_terminal_codes
 from computemesh.scheduler_plugin.migration.coordinator import MigrationCoordinator
 from computemesh.scheduler_plugin.placement.speed_model import MIN_OBSERVED_RUNTIME
-from computemesh.scheduler_plugin.recovery.attempts import DuplicateAttempts, uses_process_executor
+from computemesh.scheduler_plugin.recovery.attempts import DuplicateAttempts
 from computemesh.scheduler_plugin.recovery.checkpoints import get_progress
 from computemesh.scheduler_plugin.recovery.speculation import SpeculationPolicy
 from computemesh.scheduler_plugin.workers.registry import WorkerRegistry
@@ -373,13 +373,14 @@ class RunningTasks:
         if not self._has_own_process(ts):
             raise ComputeMeshError(
                 f"{key} runs in a thread on {node}, so it cannot be stopped, paused or throttled. "
-                'Submit it with executor="process".'
+                'Submit it with mesh.submit or executor="process".'
             )
         return {"key": str(key), "node": node}
 
     def _has_own_process(self, ts: TaskState) -> bool:
         # A node's policy can move a task into a process even if the task did not request one.
-        return uses_process_executor(ts) or ts.key in self._migration.migratable
+        node = str(ts.processing_on.name) if ts.processing_on is not None else ""
+        return self._registry.runs_in_process(ts, node) or ts.key in self._migration.migratable
 
     def _get_progress(self, ws: WorkerState, ts: TaskState) -> float | None:
         """Return the progress that the task reports, from 0 to 1."""

@@ -45,7 +45,7 @@ from computemesh.scheduler_plugin.migration.state_machine import (
 from computemesh.scheduler_plugin.placement.constraints import ConstraintIndex
 from computemesh.scheduler_plugin.placement.policy import PlacementPolicy
 from computemesh.scheduler_plugin.placement.queue import EventReporter
-from computemesh.scheduler_plugin.recovery.attempts import DuplicateAttempts, uses_process_executor
+from computemesh.scheduler_plugin.recovery.attempts import DuplicateAttempts
 from computemesh.scheduler_plugin.recovery.checkpoints import CheckpointTracker
 from computemesh.scheduler_plugin.recovery.speculation import SpeculationPolicy
 from computemesh.scheduler_plugin.workers.registry import WorkerInfo, WorkerRegistry
@@ -546,7 +546,7 @@ class MigrationCoordinator:
         ts, process = self._scheduler.tasks.get(key), self.migratable.get(key)
         info = self._registry.workers.get(ts.processing_on.address) if ts is not None and ts.processing_on else None
         can_migrate = process is not None and not process.failures
-        if ts is None or info is None or not uses_process_executor(ts) or can_migrate:
+        if ts is None or info is None or not self._registry.runs_in_process(ts, info.name) or can_migrate:
             return
         reason = self._get_eviction_reason(info)
         if reason and self._can_duplicate(ts) and self._duplicates.replace(ts, reason):

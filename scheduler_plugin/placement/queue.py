@@ -2,6 +2,7 @@
 
 Task options are parsed when a graph is submitted. Tasks with invalid options fail immediately. The others wait in the
 ``no-worker`` state until resources are free, and are reported if no known node meets their requirements.
+A task that only *prefers* a process is not constrained, because its worker chooses the executor.
 A *constraint class* groups the tasks with the same options. `placement.constraints` defines allowlists.
 """
 
@@ -21,7 +22,8 @@ from computemesh import config
 from computemesh.exceptions import InvalidRequirementError
 from computemesh.models.node import Node
 from computemesh.models.task_annotations import TaskOptionsReader
-from computemesh.models.task_options import DEFAULT_TASK_OPTIONS, TaskOptions
+from computemesh.models.task_options import ANY_EXECUTOR, DEFAULT_TASK_OPTIONS, TaskOptions
+from computemesh.protocol.dask_extensions import PREFER_PROCESS_ANNOTATION
 from computemesh.scheduler_plugin.compat import task_state
 from computemesh.scheduler_plugin.compat.adapter import SchedulerAdapter
 from computemesh.scheduler_plugin.compat.task_state import get_priority
@@ -54,28 +56,37 @@ class ConstrainedQueue:
         self._reader = TaskOptionsReader()
         self._defaults = config.get_task_options("placement.task-defaults").to_spec()
         self._original = adapter.original
+        self._has_process_only_node = False
+        self._readmit_soon = adapter.defer(self._readmit)
         self.start_waiting_soon = adapter.defer(self.start_waiting)
         self.start_unconstrained_soon = adapter.defer(self.start_unconstrained)
         self._fail_invalid_soon = adapter.defer(self.fail_invalid)
 
     # Admission
 
-    def add_tasks(self, keys: Iterable[Key]) -> None:
-        """Parse the options of the unplaced tasks among `keys`."""
+    def add_tasks(self, keys: Iterable[Key], states: frozenset[str] = _UNPLACED) -> None:
+        """Parse the options of the tasks among `keys` that are in one of `states`."""
         tasks = self._scheduler.tasks
         read_options = self._reader.read
         for key in keys:
             ts = tasks[key]
-            if ts.run_spec is None or ts.state not in _UNPLACED:
+            if ts.run_spec is None or ts.state not in states:
                 continue
             try:
                 options = read_options(ts.run_spec, ts.annotations)
+                is_plain = options is DEFAULT_TASK_OPTIONS
                 if self._defaults and not ts.actor:
                     options = self._reader.apply_defaults(options, ts.run_spec, self._defaults)
             except InvalidRequirementError as error:
                 self._constraints.reject(key, error)
                 self._fail_invalid_soon()
                 continue
+            if options.executor or ts.actor:
+                task_state.remove_annotation(ts, PREFER_PROCESS_ANNOTATION)
+            elif not is_plain and self._reader.prefers_process(ts.run_spec):
+                task_state.annotate(ts, {PREFER_PROCESS_ANNOTATION: True})
+            if self._has_process_only_node and task_state.has_annotation(ts, PREFER_PROCESS_ANNOTATION):
+                options = replace(options, executor=ANY_EXECUTOR)  # Such a node gets only constrained tasks.
             if options:
                 self._admit(ts, options)
 
@@ -88,6 +99,21 @@ class ConstrainedQueue:
             self._admit(ts, replace(options, requirement=replace(options.requirement, nodes=names)))
         return bool(names)
 
+    def check_allowlists(self) -> None:
+        """Offer the tasks that prefer a process to the nodes whose owners allow no threads."""
+        previous = self._has_process_only_node
+        self._has_process_only_node = self._registry.has_process_only_node
+        if self._has_process_only_node and not previous:
+            self._readmit_soon()
+
+    def _readmit(self) -> None:
+        scheduler = self._scheduler
+        tasks = [ts for ts in scheduler.tasks.values() if task_state.has_annotation(ts, PREFER_PROCESS_ANNOTATION)]
+        self.add_tasks((ts.key for ts in tasks), _UNPLACED | {"queued"})
+        # Dask's queue ignores constraints. A released task is placed again, because it is still needed.
+        queued: Recs = {ts.key: "released" for ts in tasks if ts.state == "queued"}
+        scheduler.transitions(queued, f"mesh-readmit-{time.time()}")
+
     def _admit(self, ts: TaskState, options: TaskOptions) -> None:
         if options.retries:
             task_state.set_default_retries(ts, options.retries)
@@ -97,7 +123,7 @@ class ConstrainedQueue:
             executor_options = {"timeout": options.timeout} if options.timeout else {}
             executor_options |= {"migrate": True} if options.needs_migratable_process else {}
             task_state.annotate(ts, {"mesh": {**annotations.get("mesh", {}), **executor_options}})
-        if options.requirement or options.executor == "process" or options.copies > 1:
+        if options.requirement or options.executor in ("process", ANY_EXECUTOR) or options.copies > 1:
             constraint = self._constraints.add(ts.key, options, needs_slot=not ts.dependencies)
             self._report_if_unschedulable(constraint)
             if ts.state == "no-worker":

@@ -150,7 +150,7 @@ class DuplicateAttempts:
         pool = self._policy.get_candidates(ts)
         if idle_only:
             pool = pool & self._scheduler.idle_task_count
-        needs_process = uses_process_executor(ts)
+        needs_process = (ts.annotations or {}).get("executor") == "process"
         candidates = {
             ws
             for ws in pool
@@ -207,7 +207,7 @@ class DuplicateAttempts:
         if info is not None:
             self._constraints.release_at(key, info)
         ts = scheduler.tasks.get(key)
-        if ts is None or uses_process_executor(ts):
+        if ts is None or self._registry.runs_in_process(ts, info.name if info is not None else ""):
             self._adjust_slots(address, -1)
             self._on_slot_freed()
         else:
@@ -338,8 +338,3 @@ class DuplicateAttempts:
         self._cancel_on_worker(key, worker, run_id)
         self.attempt_failed(key, worker)
         return True
-
-
-def uses_process_executor(ts: TaskState) -> bool:
-    """Return whether `ts` runs in a task process instead of a worker thread."""
-    return (ts.annotations or {}).get("executor") == "process"

@@ -18,8 +18,8 @@ from distributed.scheduler import TaskState, WorkerState
 from computemesh.protocol.dask_extensions import RUNNING_TASKS_KEY
 from computemesh.scheduler_plugin.compat.adapter import SchedulerAdapter, WorkerMessage, WorkerRemoval
 from computemesh.scheduler_plugin.diagnostics.failures import FailureLog
-from computemesh.scheduler_plugin.recovery.attempts import DuplicateAttempts, uses_process_executor
-from computemesh.scheduler_plugin.workers.registry import WorkerInfo
+from computemesh.scheduler_plugin.recovery.attempts import DuplicateAttempts
+from computemesh.scheduler_plugin.workers.registry import WorkerInfo, WorkerRegistry
 
 logger = logging.getLogger("computemesh.scheduler_plugin")
 
@@ -37,12 +37,13 @@ class TaskReattachment:
     def __init__(
         self,
         adapter: SchedulerAdapter,
+        registry: WorkerRegistry,
         duplicates: DuplicateAttempts,
         failures: FailureLog,
         can_reattach: Callable[[TaskState], bool],
     ) -> None:
         self._scheduler, self._duplicates, self._failures = adapter.scheduler, duplicates, failures
-        self._can_reattach = can_reattach
+        self._registry, self._can_reattach = registry, can_reattach
         self._tasks_by_node: dict[str, dict[Key, TaskState]] = {}
         """Tasks of each node's removed worker. They are compared by identity, because keys can be reused."""
         self._unresolved: dict[Key, tuple[TaskState, WorkerState]] = {}
@@ -70,7 +71,9 @@ class TaskReattachment:
         previous_tasks = self._tasks_by_node.get(node, {})
         tasks = [previous_tasks[key] for key in keys if key in previous_tasks]
         if any(
-            ts.state not in PENDING_STATES and not self._can_reattach(ts) and not uses_process_executor(ts)
+            ts.state not in PENDING_STATES
+            and not self._can_reattach(ts)
+            and not self._registry.runs_in_process(ts, node)
             for ts in tasks
         ):
             return False

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, fields
 from operator import attrgetter
 
 from dask.typing import Key
-from distributed.scheduler import WorkerState
+from distributed.scheduler import TaskState, WorkerState
 
 from computemesh.models.node import Node
 from computemesh.models.requirements import Requirement
@@ -25,6 +25,7 @@ from computemesh.placement.filters import (
     unschedulable_reasons,
 )
 from computemesh.placement.scoring import MaxCapacity, NodeScore, ScoreWeights, max_capacity, penalty, score
+from computemesh.protocol.dask_extensions import PREFER_PROCESS_ANNOTATION
 from computemesh.scheduler_plugin.compat import task_state
 from computemesh.scheduler_plugin.placement.resources import (
     FreeResources,
@@ -111,6 +112,8 @@ class WorkerRegistry:
     version: int = 0  # increases with each change, which invalidates the caches of `ConstraintIndex`
     has_nodes: bool = False
     """Whether any node is known. Otherwise, Dask's own placement applies."""
+    has_process_only_node: bool = False
+    """Whether the owner of any node allows task processes, but no tasks in threads."""
     heterogeneous: bool = False
     """Whether the nodes differ in speed."""
     ranking: list[WorkerState] = field(default_factory=list)
@@ -126,6 +129,8 @@ class WorkerRegistry:
     """Node names by the addresses of current and recent workers."""
     forced_reasons: dict[str, str] = field(default_factory=dict)
     """Reasons given to `set_unschedulable`, by node name."""
+    _nodes_with_processes: set[str] = field(default_factory=set)
+    """Nodes whose latest worker has the process executor. The tasks of a disconnected worker keep running."""
     _max_capacity: MaxCapacity = field(default_factory=MaxCapacity)
 
     def set_nodes(self, nodes: Iterable[Node]) -> None:
@@ -139,6 +144,7 @@ class WorkerRegistry:
         removed_names = frozenset(removed)
         self.nodes = {name: node for name, node in self.nodes.items() if name not in removed_names} | changed
         self.has_nodes = bool(self.nodes)
+        self.has_process_only_node = any(node.task_allowlist.executors == ("process",) for node in self.nodes.values())
         self.speeds.benchmarks, self.speeds.default_speed = _collect_benchmarks(self.nodes.values())
         self.speeds.seed({node.name: node.speed for node in changed.values()})
         self.speeds.prune(self.nodes)
@@ -154,6 +160,7 @@ class WorkerRegistry:
     def add(self, info: WorkerInfo) -> None:
         """Register a worker."""
         self.workers[info.address] = info
+        self._record_executors(info)
         self.node_names[info.address] = info.name
         if len(self.node_names) > MAX_KNOWN_ADDRESSES + len(self.workers):
             del self.node_names[next(address for address in self.node_names if address not in self.workers)]
@@ -172,8 +179,15 @@ class WorkerRegistry:
         """Update the executors that a worker supports."""
         if executors != info.executors:
             info.executors = executors
+            self._record_executors(info)
             self.version += 1
             self.on_change([info])
+
+    def _record_executors(self, info: WorkerInfo) -> None:
+        if "process" in info.executors:
+            self._nodes_with_processes.add(info.name)
+        else:
+            self._nodes_with_processes.discard(info.name)
 
     def set_unschedulable(self, name: str, reason: str) -> None:
         """Mark a node as unschedulable regardless of its state. An empty `reason` clears the mark."""
@@ -193,6 +207,18 @@ class WorkerRegistry:
         if node is None or not node.task_allowlist:
             return ""
         return allowlist_violation(node.task_allowlist, options.requirement.pool, options.executor, self.user)
+
+    def runs_in_process(self, ts: TaskState, name: str) -> bool:
+        """Return whether an attempt of `ts` on node `name` has a task process, which can be killed."""
+        annotations = ts.annotations or {}
+        if "executor" in annotations or PREFER_PROCESS_ANNOTATION not in annotations:
+            return annotations.get("executor") == "process"
+        node = self.nodes.get(name)
+        if (node is not None and not node.task_allowlist.allows_executor("process")) or getattr(
+            ts.run_spec, "is_coro", False
+        ):
+            return False
+        return name in self._nodes_with_processes
 
     def can_run(self, options: TaskOptions, node: Node) -> bool:
         """Return whether a task with these options could run on the node, once the node is available and allocated."""

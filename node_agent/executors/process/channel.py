@@ -50,6 +50,8 @@ COMMIT_DELAY = 1.0
 _HEADER = struct.Struct("!BI")  # frame kind, number of parts
 _OFFSET = struct.Struct("!Q")
 _MAX_PARTS = 1_000_000
+_MAX_JOINED_SIZE = 1 << 16
+"""Bytes up to which a frame is written at once, so that the reader wakes up only once."""
 
 
 class FrameKind(IntEnum):
@@ -103,6 +105,25 @@ class ByteStream(ByteWriter, ByteReader, Protocol):
     """A socket, or an object that reads and writes like one."""
 
 
+class ReadAhead:
+    """A `ByteReader` that receives a small frame in one call. Each system call also hands over the GIL."""
+
+    def __init__(self, channel: ByteReader) -> None:
+        self._channel = channel
+        self._buffer = memoryview(bytearray(_MAX_JOINED_SIZE))
+        self._unread = self._buffer[:0]
+
+    def recv_into(self, view: memoryview, /) -> int:
+        """Read buffered data, or else block until the channel has some."""
+        if not self._unread:
+            if len(view) >= len(self._buffer):
+                return self._channel.recv_into(view)
+            self._unread = self._buffer[: self._channel.recv_into(self._buffer)]
+        count = min(len(view), len(self._unread))
+        view[:count], self._unread = self._unread[:count], self._unread[count:]
+        return count
+
+
 @dataclass(frozen=True, slots=True)
 class Frame:
     """A received message."""
@@ -115,21 +136,26 @@ def write_frame(channel: ByteWriter, kind: FrameKind, parts: Sequence[Buffer]) -
     """Write one frame, blocking until it is sent. Raise OSError if the channel is closed."""
     views = [memoryview(part).cast("B") for part in parts]
     lengths = struct.pack(f"!{len(views)}Q", *(view.nbytes for view in views))
-    channel.sendall(_HEADER.pack(kind, len(views)) + lengths)
+    header = _HEADER.pack(kind, len(views)) + lengths
+    if sum(map(len, views)) <= _MAX_JOINED_SIZE:
+        channel.sendall(b"".join((header, *views)))
+        return
+    channel.sendall(header)
     for view in views:
         channel.sendall(view)
 
 
 def read_frame(channel: ByteReader) -> Frame:
     """Read one frame. Raise EOFError if the channel closes first, or ValueError if the frame is malformed."""
-    kind, count = _HEADER.unpack(_read_exactly(channel, _HEADER.size))
+    kind, count = _HEADER.unpack(read_exactly(channel, _HEADER.size))
     if count > _MAX_PARTS:
         raise ValueError(f"The frame has {count} parts, but the limit is {_MAX_PARTS}.")
-    lengths = struct.unpack(f"!{count}Q", _read_exactly(channel, 8 * count))
-    return Frame(FrameKind(kind), tuple(_read_exactly(channel, length) for length in lengths))
+    lengths = struct.unpack(f"!{count}Q", read_exactly(channel, 8 * count))
+    return Frame(FrameKind(kind), tuple(read_exactly(channel, length) for length in lengths))
 
 
-def _read_exactly(channel: ByteReader, length: int) -> bytearray:
+def read_exactly(channel: ByteReader, length: int) -> bytearray:
+    """Read `length` bytes. Raise EOFError if the channel closes first."""
     data = bytearray(length)
     view = memoryview(data)
     while view:

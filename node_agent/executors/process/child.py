@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import gc
 import json
 import os
 import signal
@@ -11,6 +12,7 @@ import threading
 import time
 import traceback
 from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
 from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any
 
@@ -22,15 +24,18 @@ from computemesh.node_agent.executors.process.channel import (
     ByteStream,
     Frame,
     FrameKind,
+    ReadAhead,
     pack,
     read_frame,
     unpack,
     write_frame,
 )
 from computemesh.node_agent.executors.process.output import LogForwarder
-from computemesh.node_agent.executors.process.preload import uses_deferred_modules
+from computemesh.node_agent.executors.process.preload import select_deferred
 from computemesh.node_agent.platforms.processes import get_peak_memory, reset_peak_memory
 from computemesh.runtime import cluster
+from computemesh.runtime.module_tracker import ModuleTracker
+from computemesh.utils.directories import measure_size
 from computemesh.utils.time import install_steady_clock
 
 if TYPE_CHECKING:
@@ -40,6 +45,47 @@ if TYPE_CHECKING:
 
 Send = Callable[[FrameKind, Sequence[Buffer]], None]
 """Sends a frame, which is a message of several parts, to the worker. `channel.FrameKind` lists the parts."""
+COLLECTION_THRESHOLD = 50_000_000
+"""Bytes by which the process can grow before garbage is collected between tasks."""
+MAX_SCRATCH_SIZE = 100_000_000
+"""Bytes. A process with more scratch files exits after its task, which deletes them."""
+MEASUREMENT_INTERVAL = 0.02
+"""Seconds. A series of shorter tasks is measured only this often, because measuring takes longer than such a task."""
+
+
+class ResourceMonitor:
+    """Measures tasks, and limits the memory and disk space that finished tasks occupy.
+
+    `scratch` is a directory that is deleted when the process exits.
+    """
+
+    def __init__(self, scratch: Path | None) -> None:
+        self._scratch, self._next_measurement = scratch, 0.0
+        reset_peak_memory()
+        self._baseline = get_peak_memory()
+        self.peak_memory = 0
+        """Bytes, or 0 if the last task was not measured."""
+        self.has_large_files = False
+
+    def measure(self) -> None:
+        """Update the attributes after a task."""
+        self.peak_memory = 0
+        if time.monotonic() >= self._next_measurement:
+            self.peak_memory = get_peak_memory()
+            self.has_large_files = self._scratch is not None and measure_size(self._scratch) > MAX_SCRATCH_SIZE
+            self._next_measurement = time.monotonic() + MEASUREMENT_INTERVAL
+
+    def collect_garbage(self) -> None:
+        """Free the variables of finished tasks, which their functions keep in reference cycles. Reset the peak."""
+        if not self.peak_memory:
+            return
+        reset_peak_memory()
+        limit = self._baseline + COLLECTION_THRESHOLD
+        if self.peak_memory > limit and get_peak_memory() > limit:
+            gc.collect()
+            reset_peak_memory()
+            self._baseline = get_peak_memory()
+        self._baseline = min(self._baseline, self.peak_memory)
 
 
 class CheckpointClient:
@@ -146,10 +192,10 @@ def _install_client() -> None:
     patch_task_process(connect, cluster.secede_task)
 
 
-def serve(channel: ByteStream, translate_path: Callable[[str], str] = str) -> None:
+def serve(channel: ByteStream, translate_path: Callable[[str], str] = str, scratch: Path | None = None) -> None:
     """Receive a task from `channel`, run it, and send its outcome.
 
-    Repeat if the worker allows reuse and the task left no threads or child processes behind.
+    Repeat if the worker allows reuse and the task left no threads, child processes or large files in `scratch` behind.
     `translate_path` converts an entry of the worker's `sys.path` for this process.
     """
     import computemesh.runtime.checkpoints
@@ -191,29 +237,46 @@ def serve(channel: ByteStream, translate_path: Callable[[str], str] = str) -> No
     cluster.install(secede)
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})  # inherited, so the receiver never gets SIGINT
     threading.Thread(
-        target=_receive_frames, args=(channel, tasks, checkpoints), name="computemesh-receiver", daemon=True
+        target=_receive_frames, args=(ReadAhead(channel), tasks, checkpoints), name="computemesh-receiver", daemon=True
     ).start()
     write_frame(channel, FrameKind.READY, [str(os.getpid()).encode()])
     initial_state, logs = SavedProcessState(), LogForwarder(emit)
-    reusable = True
-    while reusable:
+    modules, resources = ModuleTracker(), ResourceMonitor(scratch)
+    initial_state.restore()  # A fork has the random state of the fork server.
+    while True:
+        computemesh.runtime.checkpoints.install(checkpoints.create_backend())
+        resources.collect_garbage()
         task = tasks.get()
-        initial_state.restore()
         _defer_interrupts()
         computemesh.runtime.output.install(emit)
-        computemesh.runtime.checkpoints.install(checkpoints.create_backend())
         logs.reset()
-        reset_peak_memory()
         header, cpu_start = json.loads(bytes(task[0])), _cpu_time()
-        kind, parts = _run_interruptibly([translate_path(entry) for entry in header["path"]], task[1:])
+        modules.start_task([translate_path(entry) for entry in header["path"]])
+        kind, parts = _run_interruptibly(task[1:])
         for stream in (sys.stdout, sys.stderr):
             with contextlib.suppress(Exception):
                 stream.flush()
         with contextlib.suppress(OSError):
             logs.flush()
-        reusable = header["reusable"] and kind is FrameKind.RESULT and initial_state.is_clean()
+        resources.measure()
+        reusable = header["reusable"] and kind is FrameKind.RESULT
+        reusable = reusable and initial_state.is_clean() and not resources.has_large_files
+        try:
+            if reusable:
+                initial_state.restore()
+        except Exception:  # This calls libraries that the task may have broken, which must not fail the next task.
+            reusable = False
+        stats = {
+            "cpu": _cpu_time() - cpu_start,
+            "peak_memory": resources.peak_memory,
+            "reusable": reusable,
+            "preload": select_deferred(modules.finish_task()),
+        }
         with contextlib.suppress(OSError), send_lock:
-            write_frame(channel, kind, [_encode_stats(cpu_start, reusable), *parts])
+            write_frame(channel, kind, [json.dumps(stats).encode(), *parts])
+        if not reusable:
+            return
+        del task, parts
 
 
 def _defer_interrupts() -> None:
@@ -222,12 +285,12 @@ def _defer_interrupts() -> None:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
-def _run_interruptibly(path: list[str], parts: tuple[Buffer, ...]) -> tuple[FrameKind, list[Buffer]]:
+def _run_interruptibly(parts: tuple[Buffer, ...]) -> tuple[FrameKind, list[Buffer]]:
     """Call the packed function with SIGINT enabled, and return the final frame's kind and parts."""
     try:
         # An interrupt that arrived early is delivered here.
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
-        outcome = _call(path, parts)
+        outcome = _call(parts)
         signal.signal(signal.SIGINT, signal.SIG_IGN)
     except KeyboardInterrupt:
         signal.signal(signal.SIGINT, signal.SIG_IGN)
@@ -235,9 +298,8 @@ def _run_interruptibly(path: list[str], parts: tuple[Buffer, ...]) -> tuple[Fram
     return outcome
 
 
-def _call(path: list[str], parts: tuple[Buffer, ...]) -> tuple[FrameKind, list[Buffer]]:
+def _call(parts: tuple[Buffer, ...]) -> tuple[FrameKind, list[Buffer]]:
     try:
-        sys.path[:] = path
         function, arguments = unpack(parts)
     except Exception as error:  # unpickling runs user code
         return FrameKind.FAILED, [f"could not be deserialized: {_format_error(error)}".encode()]
@@ -269,17 +331,6 @@ def _cpu_time() -> float:
     return times.user + times.system + times.children_user + times.children_system
 
 
-def _encode_stats(cpu_start: float, reusable: bool) -> bytes:
-    stats = {
-        "cpu": _cpu_time() - cpu_start,
-        "peak_memory": get_peak_memory(),
-        "stop": time.monotonic(),
-        "reusable": reusable,
-        "preload_deferred": uses_deferred_modules(),  # Whether to import these modules ahead of later tasks.
-    }
-    return json.dumps(stats).encode()
-
-
 def _receive_frames(
     channel: ByteReader,
     tasks: SimpleQueue[tuple[Buffer, ...]],
@@ -293,4 +344,5 @@ def _receive_frames(
                 tasks.put(frame.parts)
             elif frame.kind in (FrameKind.CHECKPOINT_LOADED, FrameKind.CHECKPOINT_SAVED):
                 checkpoints.handle_response(frame)
+            del frame  # An idle process must not hold the last task's arguments.
     os.killpg(0, signal.SIGKILL)

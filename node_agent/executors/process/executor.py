@@ -24,6 +24,7 @@ from dask.task_spec import Task
 from dask.typing import Key
 from distributed import Reschedule, Worker
 from distributed.core import error_message
+from distributed.system import MEMORY_LIMIT
 from distributed.worker_state_machine import SecedeEvent
 
 from computemesh import config
@@ -62,7 +63,8 @@ from computemesh.node_agent.executors.process.outcomes import (
     TaskAction,
     choose_action,
 )
-from computemesh.node_agent.executors.process.pool import REUSE_TIMEOUT, ForkedProcess, ReusePool, WarmPool
+from computemesh.node_agent.executors.process.pool import ForkedProcess, WarmPool
+from computemesh.node_agent.executors.process.reuse import IDLE_MEMORY_FRACTION, ReusePool
 from computemesh.node_agent.platforms.processes import get_peak_memory
 from computemesh.node_agent.worker.dask_compat import get_event_loop
 from computemesh.node_agent.worker.task_logs import TaskLogPlugin
@@ -71,8 +73,8 @@ from computemesh.protocol.dask_extensions import (
     DUPLICATE_ANNOTATION,
     HAS_SNAPSHOT_ANNOTATION,
     MIGRATABLE_EXECUTOR,
+    NEW_PROCESS_ANNOTATION,
     PROCESS_STARTED_OP,
-    REUSE_GROUP_ANNOTATION,
 )
 from computemesh.protocol.worker import TaskProcessRef
 from computemesh.runtime.output import TASK_LOG_TOPIC
@@ -82,8 +84,8 @@ from computemesh.utils.time import steady_time
 logger = logging.getLogger("computemesh.node_agent")
 
 EXECUTOR_NAME = "process"
-MAX_PROCESSES = 256
-"""Exceeds the number of slots, because a seceded task still needs a process and a reader thread."""
+MAX_WAITING_TASKS = 256
+"""Processes in addition to the number of slots. A seceded task still needs a process and a reader thread."""
 MAX_PENDING_MESSAGES = 1000
 """Output messages per task that can wait for the event loop before the task blocks."""
 MAX_SEND_FAILURES = 3
@@ -101,11 +103,11 @@ TaskProcess = ForkedProcess | MigratableProcess
 class TaskAttempt:
     """One execution of a task: its options, its process and any request to stop it."""
 
-    def __init__(self, key: Key, timeout: float | None, reuse_group: str = "", is_duplicate: bool = False) -> None:
+    def __init__(self, key: Key, timeout: float | None, shares_process: bool, is_duplicate: bool = False) -> None:
         self.key = key
         self.timeout = timeout
-        self.reuse_group = reuse_group
-        """Tasks in the same group may run one after another in one process. Empty disables reuse."""
+        self.shares_process = shares_process
+        """Whether the process may run other tasks before and after this one."""
         self.is_duplicate = is_duplicate
         """Whether this is a speculative or replica attempt."""
         self.run_id = -1
@@ -236,12 +238,13 @@ class ProcessExecutor(Executor):
         self.node = str(worker.name)
         self.grace_period = config.get_seconds("notebook.interrupt-grace")
         self.pool = WarmPool(pool_size, confinement=confinement)
-        self._reusable = ReusePool()
+        self.reusable = ReusePool(int(IDLE_MEMORY_FRACTION * (worker.memory_manager.memory_limit or MEMORY_LIMIT)))
         self._migratable = migratable
         self.running: dict[Key, TaskAttempt] = {}
         self.usage = UsageReporter(worker)
         self.counts = {"finished": 0, "failed": 0, "stopped": 0}
-        self._threads = ThreadPoolExecutor(MAX_PROCESSES, thread_name_prefix="process")
+        self._max_processes = worker.state.nthreads + MAX_WAITING_TASKS
+        self._threads = ThreadPoolExecutor(self._max_processes, thread_name_prefix="process")
         self.bind(worker)
 
     def bind(self, worker: Worker) -> None:
@@ -258,10 +261,16 @@ class ProcessExecutor(Executor):
         """
         run_spec, data, clock_offset = args
         key = run_spec.key
+        if len(self.running) >= self._max_processes:
+            # Waiting for a process would deadlock if the other tasks wait for this one.
+            raise TaskDiedError(
+                f"Cannot start the task on {self.node}, which already runs {len(self.running)} task processes. "
+                'Use executor="thread" for tasks that wait for other tasks.'
+            )
         attempt = TaskAttempt(
             key,
             self._get_timeout(key),
-            self._get_annotation(key, REUSE_GROUP_ANNOTATION) or "",
+            not self._get_annotation(key, NEW_PROCESS_ANNOTATION),
             bool(self._get_annotation(key, DUPLICATE_ANNOTATION)),
         )
         self._read_migration_options(attempt)
@@ -274,8 +283,13 @@ class ProcessExecutor(Executor):
         """Kill all task processes."""
         for attempt in list(self.running.values()):
             attempt.kill(StopReason.CANCEL)
-        self.pool.close()
+        self.close_pools()
         self._threads.shutdown(wait=wait, cancel_futures=cancel_futures)
+
+    def close_pools(self) -> None:
+        """Kill all forked processes and wait for them to exit."""
+        self.reusable.close()
+        self.pool.close()
 
     def signal(self, key: Key, action: str = "interrupt", **_kwargs: object) -> None:
         """Stop a task. `action` is ``interrupt`` or ``kill``. Unknown keys are ignored: the task may have finished."""
@@ -315,9 +329,9 @@ class ProcessExecutor(Executor):
         }
 
     def list_processes(self) -> tuple[TaskProcessRef, ...]:
-        """Return all task processes. Warm processes have an empty key."""
+        """Return all task processes. Idle processes have an empty key."""
         running = [ref for attempt in list(self.running.values()) if (ref := attempt.get_process_ref()) is not None]
-        return (*running, *(TaskProcessRef("", pid) for pid in self.pool.list_pids()))
+        return (*running, *(TaskProcessRef("", pid) for pid in (*self.pool.list_pids(), *self.reusable.list_pids())))
 
     @property
     def _loop(self) -> asyncio.AbstractEventLoop:
@@ -326,7 +340,7 @@ class ProcessExecutor(Executor):
     def _get_timeout(self, key: Key) -> float | None:
         options = self._get_annotation(key, OPTIONS_ANNOTATION)
         timeout = options.get("timeout") if isinstance(options, Mapping) else None
-        return parse_task_options({"timeout": timeout}).timeout or None
+        return None if timeout is None else parse_task_options({"timeout": timeout}).timeout
 
     def _read_migration_options(self, attempt: TaskAttempt) -> None:
         options = self._get_annotation(attempt.key, OPTIONS_ANNOTATION)
@@ -338,7 +352,7 @@ class ProcessExecutor(Executor):
         if not attempt.adopted_process and not attempt.is_duplicate:
             attempt.has_snapshot = bool(self._get_annotation(attempt.key, HAS_SNAPSHOT_ANNOTATION))
         if attempt.migratable:
-            attempt.reuse_group = ""
+            attempt.shares_process = False
 
     def _get_annotation(self, key: Key, name: str) -> Any:
         task = self.worker.state.tasks.get(key)
@@ -350,9 +364,6 @@ class ProcessExecutor(Executor):
 
     def _call_later(self, seconds: float, callback: Callable[..., None], *arguments: object) -> None:
         self._loop.call_soon_threadsafe(self._loop.call_later, seconds, callback, *arguments)
-
-    def _expire_reusable(self) -> None:
-        self._reusable.expire(time.monotonic() - REUSE_TIMEOUT + 0.01)  # the timer may fire slightly early
 
     def _handle_timeout(self, attempt: TaskAttempt) -> None:
         if self.running.get(attempt.key) is attempt:
@@ -368,7 +379,7 @@ class ProcessExecutor(Executor):
             try:
                 # Send sys.path with every task, because uploads and environments extend it.
                 path = translate_sys_path(sys.path, self.worker.local_directory) if attempt.migratable else sys.path
-                header = json.dumps({"path": path, "reusable": bool(attempt.reuse_group)}).encode()
+                header = json.dumps({"path": path, "reusable": attempt.shares_process}).encode()
                 parts = (
                     [header, *pack((run_task, (run_spec, data, clock_offset)))] if not attempt.adopted_process else []
                 )
@@ -413,8 +424,7 @@ class ProcessExecutor(Executor):
                 return self._read_frames(attempt, process, dispatched_at)
             finally:
                 if attempt.detach() and isinstance(process, ForkedProcess):
-                    self._reusable.release(attempt.reuse_group, process)
-                    self._call_later(REUSE_TIMEOUT, self._expire_reusable)
+                    self.reusable.release(process)
                 else:
                     # This also stops any threads that the task left running.
                     process.kill()
@@ -445,7 +455,7 @@ class ProcessExecutor(Executor):
                 logger.warning("Running task %s in a process that cannot migrate: %s", attempt.key, error)
         elif attempt.adopted_process:
             raise ProcessUnavailableError("this worker does not accept migrations")
-        return self._reusable.acquire(attempt.reuse_group) or self.pool.acquire()
+        return (self.reusable.acquire() if attempt.shares_process else None) or self.pool.acquire()
 
     def _restore_snapshot(self, attempt: TaskAttempt, migratable: MigratableProcessClient) -> MigratableProcess | None:
         """Return the process restored from the task's snapshot, or None if the task must restart."""
@@ -492,8 +502,9 @@ class ProcessExecutor(Executor):
                     self._forward_message, attempt, bytes(frame.parts[0]), process.position, pending
                 )
         except (EOFError, OSError, ValueError):
-            # The channel closes shortly before the exit code is reported.
-            if not process.exited.wait(0.5):
+            # The channel closes before the exit code is reported. A cancelled task needs none, and must free its slot
+            # even while the fork server is busy with an import.
+            if not process.exited.wait(0.5) and attempt.stop_reason is not StopReason.CANCEL:
                 process.kill()
                 process.exited.wait(10.0)
             self._record_usage(attempt, process.cpu, 0, dispatched_at)
@@ -503,8 +514,8 @@ class ProcessExecutor(Executor):
         stats = json.loads(bytes(frame.parts[0]))
         self._record_usage(attempt, stats["cpu"], stats["peak_memory"], dispatched_at)
         attempt.reusable = stats["reusable"]
-        if stats["preload_deferred"]:
-            self.pool.preload_deferred()
+        if stats["preload"]:
+            self.pool.preload(stats["preload"])
         return _parse_final_frame(frame.kind, frame.parts)
 
     def _record_usage(self, attempt: TaskAttempt, cpu: float, peak: int, dispatched_at: float) -> None:

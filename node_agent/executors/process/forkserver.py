@@ -5,7 +5,8 @@ so its children start in a clean state. It reaps them and kills the processes th
 exits, the server kills all its descendants and exits too.
 
 The control socket receives one-byte commands: `FORK`, with the new process's channel as a file descriptor, and
-`PRELOAD_DEFERRED`. The server sends one line of JSON for each task process that exits.
+`PRELOAD`, followed by module names. The server sends one line of JSON for each task process that exits, and an empty
+object when it has imported all requested modules.
 """
 
 from __future__ import annotations
@@ -16,13 +17,23 @@ import os
 import select
 import signal
 import socket
+import struct
 import sys
+from collections import deque
+from collections.abc import Iterable
 from pathlib import Path
 from typing import NoReturn
 
 import msgspec
 
-from computemesh.node_agent.executors.process.preload import get_deferred_modules, get_preload_modules, preload
+from computemesh.node_agent.executors.process.channel import read_exactly
+from computemesh.node_agent.executors.process.preload import (
+    freeze_heap,
+    get_deferred_modules,
+    get_preload_modules,
+    import_deferred,
+    preload,
+)
 from computemesh.node_agent.platforms.descriptors import close_on_fork
 from computemesh.node_agent.platforms.processes import (
     become_subreaper,
@@ -34,8 +45,20 @@ from computemesh.node_agent.platforms.processes import (
 from computemesh.sandbox.confinement import Confinement, confine_task_process
 from computemesh.utils.directories import remove_tree
 
-FORK, PRELOAD_DEFERRED = b"f", b"p"  # `preload.DEFERRED_GROUP` explains deferred modules.
+FORK, PRELOAD = b"f", b"p"
 CLEANUP_TIMEOUT = 10.0
+_LENGTH = struct.Struct("!I")
+
+
+def encode_preload(names: Iterable[str]) -> bytes:
+    """Return the command to import these modules."""
+    text = " ".join(names).encode()
+    return PRELOAD + _LENGTH.pack(len(text)) + text
+
+
+def _read_module_names(control: socket.socket) -> list[str]:
+    (length,) = _LENGTH.unpack(read_exactly(control, _LENGTH.size))
+    return read_exactly(control, length).decode().split()
 
 
 def main() -> None:
@@ -61,8 +84,11 @@ def _serve(control: socket.socket, confinement: Confinement | None) -> None:
     worker_pid = os.getppid()
     signal.set_wakeup_fd(wakeup_write, warn_on_full_buffer=False)
     children: set[int] = set()
+    imports: deque[str] = deque()
     while True:
-        ready, _, _ = select.select([control.fileno(), wakeup_read], [], [])
+        ready, _, _ = select.select([control.fileno(), wakeup_read], [], [], 0 if imports else None)
+        if not ready:
+            _import_next(control, imports)
         if wakeup_read in ready:
             with contextlib.suppress(BlockingIOError):
                 os.read(wakeup_read, 4096)
@@ -72,18 +98,27 @@ def _serve(control: socket.socket, confinement: Confinement | None) -> None:
         if control.fileno() in ready:
             try:
                 command, descriptors, _, _ = socket.recv_fds(control, 1, 1)
-            except ConnectionError:
+                if command == PRELOAD:
+                    imports += _read_module_names(control)
+                    continue
+            except (ConnectionError, EOFError):
                 # If the worker dies with unread data, the kernel reports ECONNRESET instead of EOF.
                 command = b""
             if not command:
                 break
-            if command == PRELOAD_DEFERRED:
-                preload(get_deferred_modules())
-            else:
-                children.add(_fork(control, descriptors[0], (wakeup_read, wakeup_write), confinement))
+            children.add(_fork(control, descriptors[0], (wakeup_read, wakeup_write), confinement))
     for pid in children:
         signal_group(pid, signal.SIGKILL)
     kill_children(CLEANUP_TIMEOUT)  # includes descendants that left their process group
+
+
+def _import_next(control: socket.socket, imports: deque[str]) -> None:
+    """Import only one module, so that forks and exit reports do not wait for the others."""
+    import_deferred(imports.popleft())
+    if not imports:
+        freeze_heap()
+        with contextlib.suppress(OSError):  # the main loop detects a closed socket
+            control.sendall(b"{}\n")
 
 
 def _fork(control: socket.socket, channel: int, pipe: tuple[int, int], confinement: Confinement | None) -> int:
@@ -111,15 +146,11 @@ def _run_child(parent: int, channel: socket.socket, confinement: Confinement | N
         os.setpgid(0, 0)
         die_with_parent(parent)
         become_subreaper()
-        if confinement is not None:
-            os.chdir(confine_task_process(confinement))
+        scratch = None if confinement is None else Path(confine_task_process(confinement))
+        if scratch is not None:
+            os.chdir(scratch)
         channel.set_inheritable(False)
-        if "numpy.random" in sys.modules:
-            # Otherwise all forks would generate the same random numbers.
-            import numpy as np
-
-            np.random.seed()
-        serve(close_on_fork(channel))
+        serve(close_on_fork(channel), scratch=scratch)
         code = 0
     except BaseException:  # never return into the fork server's loop
         sys.excepthook(*sys.exc_info())

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Mapping
+from collections.abc import Coroutine, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -24,7 +24,7 @@ from computemesh.node_agent.checkpoints.plugin import CheckpointExtension
 from computemesh.node_agent.executors.process.executor import EXECUTOR_NAME, ProcessExecutor
 from computemesh.node_agent.executors.process.migratable import MigratableProcessClient
 from computemesh.node_agent.worker.dask_compat import Execute, wrap_execute
-from computemesh.protocol.dask_extensions import ADOPT_ANNOTATION, SIGNAL_TASK_OP
+from computemesh.protocol.dask_extensions import ADOPT_ANNOTATION, PREFER_PROCESS_ANNOTATION, SIGNAL_TASK_OP
 from computemesh.protocol.worker import TaskProcessRef
 from computemesh.sandbox.confinement import Confinement
 
@@ -116,6 +116,8 @@ class ProcessExecutorPlugin(WorkerPlugin):
         self._confinement = confinement
         self._migratable = migratable
         self.migration_defaults = MigrationDefaults()
+        self.processes_allowed = True
+        """Whether tasks that prefer a process get one. The owner's policy can allow only threads."""
         self.executor: ProcessExecutor | None = None
         self.checkpoints: CheckpointExtension | None = None
 
@@ -138,9 +140,21 @@ class ProcessExecutorPlugin(WorkerPlugin):
         self.executor.bind(worker)
         worker.executors[EXECUTOR_NAME] = self.executor
         worker.metrics["mesh"] = self.executor.metrics
+        self._install_preference(worker)
         if self._migratable is not None:
             self.migration_defaults.install(worker)
         worker.stream_handlers[SIGNAL_TASK_OP] = self.executor.signal
+
+    def _install_preference(self, worker: Worker) -> None:
+        """Choose the executor here, so that the scheduler can place and steal these tasks like any other."""
+
+        def choose_executor(execute: Execute, key: Key, stimulus_id: str) -> Coroutine[Any, Any, StateMachineEvent]:
+            ts = worker.state.tasks[key]
+            if self.processes_allowed and ts.annotations and PREFER_PROCESS_ANNOTATION in ts.annotations:
+                ts.annotations = {"executor": EXECUTOR_NAME, **ts.annotations}
+            return execute(key, stimulus_id=stimulus_id)
+
+        wrap_execute(worker, choose_executor)
 
     def cancel(self, key: Key) -> None:
         """Kill the task's process, if it has one, and release its checkpoint backend."""
@@ -156,7 +170,7 @@ class ProcessExecutorPlugin(WorkerPlugin):
     def close(self) -> None:
         """Kill all task processes and wait for them to exit."""
         if self.executor is not None:
-            self.executor.pool.close()
+            self.executor.close_pools()
 
     def transition(self, key: Key, start: str, finish: str, **kwargs: object) -> None:
         """Clean up after a task. `finish` is Dask's recommended state, so a cancellation appears as ``released``."""

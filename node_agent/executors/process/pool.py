@@ -1,4 +1,4 @@
-"""Pools of idle task processes: newly forked ones, and used ones that wait for a related task.
+"""The pool of newly forked task processes. `reuse` holds those that have run a task.
 
 A *warm* process is started in advance and waits for a task. A *frame* is one message (see `channel`).
 """
@@ -17,14 +17,22 @@ import sys
 import threading
 import time
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
+from typing import Any
 
 import msgspec
 
 from computemesh.exceptions import TaskDiedError
-from computemesh.node_agent.executors.process.channel import Buffer, Frame, FrameKind, read_frame, write_frame
-from computemesh.node_agent.executors.process.forkserver import FORK, PRELOAD_DEFERRED
+from computemesh.node_agent.executors.process.channel import (
+    Buffer,
+    Frame,
+    FrameKind,
+    ReadAhead,
+    read_frame,
+    write_frame,
+)
+from computemesh.node_agent.executors.process.forkserver import FORK, encode_preload
 from computemesh.node_agent.platforms.descriptors import close_on_fork
 from computemesh.node_agent.platforms.processes import LINUX, signal_group
 from computemesh.sandbox.confinement import Confinement
@@ -39,8 +47,6 @@ MAX_START_FAILURES = 3
 """Tasks fail after this many consecutive fork servers exited without forking a process."""
 SOCKET_BUFFER_SIZE = 1 << 20
 """Bytes. Exceeds the system default to speed up large results."""
-REUSE_TIMEOUT = 0.5
-"""Seconds that a used process waits for the next task of its reuse group (tasks that may share a process)."""
 
 
 @dataclass(eq=False)
@@ -59,9 +65,12 @@ class ForkedProcess:
     position = None
     """Only migratable processes need a stream position, because their frames can be replayed."""
 
+    def __post_init__(self) -> None:
+        self._reader = ReadAhead(self.channel)
+
     def read(self) -> Frame:
         """Read the next frame. Raise EOFError or OSError if the process has exited."""
-        return read_frame(self.channel)
+        return read_frame(self._reader)
 
     def send(self, kind: FrameKind, parts: Sequence[Buffer]) -> None:
         """Send a frame. Thread-safe. Raise OSError if the process has exited."""
@@ -82,6 +91,11 @@ class ForkedProcess:
         """Kill the process group."""
         if not self.exited.is_set():
             signal_group(self.pid, signal.SIGKILL)
+
+    def close(self) -> None:
+        """Kill the process and close its channel."""
+        self.kill()
+        self.channel.close()
 
     def set_exited(self, code: int, cpu: float) -> None:
         """Record the exit status. Frames that were already sent can still be read."""
@@ -107,7 +121,8 @@ class WarmPool:
         self._waiting = 0
         self._closing = False
         self._failure = ""
-        self._preload_deferred = False
+        self._preload: dict[str, None] = {}
+        """The modules that the fork server should import, in order."""
         self._processes: dict[int, ForkedProcess] = {}
         self._starting: socket.socket | None = None
         """The channel of a new process that has not sent READY yet."""
@@ -134,11 +149,11 @@ class WarmPool:
         self._wake()
         return process
 
-    def preload_deferred(self) -> None:
-        """Make the fork server import the expensive modules of `preload.DEFERRED_GROUP` for future processes."""
-        if not self._preload_deferred:
-            self._preload_deferred = True
-            self._wake()
+    def preload(self, names: Iterable[str]) -> None:
+        """Make the fork server import modules for future processes. See `preload.select_deferred`."""
+        with self._changed:
+            self._preload |= dict.fromkeys(names)
+        self._wake()
 
     @property
     def ready(self) -> int:
@@ -206,16 +221,18 @@ class WarmPool:
             command.append(msgspec.json.encode(self._confinement).decode())
         server = subprocess.Popen(command, stdin=subprocess.DEVNULL, pass_fds=[child_end.fileno()])
         child_end.close()
-        forked = preload_sent = False
+        forked, preloads_sent = False, 0
         try:
             buffer = b""
             while not self._closing:
-                if self._preload_deferred and not preload_sent and not self._needs_process():
-                    control.send(PRELOAD_DEFERRED)
-                    preload_sent = True
                 while self._needs_process():
                     self._fork(control)
                     forked = True
+                if len(self._preload) > preloads_sent:
+                    with self._changed:
+                        names = list(self._preload)
+                    control.sendall(encode_preload(names[preloads_sent:]))
+                    preloads_sent = len(names)
                 ready, _, _ = select.select([control, self._wakeup_read], [], [])
                 if self._wakeup_read in ready:
                     self._wakeup_read.recv(4096)
@@ -225,7 +242,7 @@ class WarmPool:
                         break
                     *lines, buffer = (buffer + received).split(b"\n")
                     for line in lines:
-                        self._handle_exit(line)
+                        self._handle_report(json.loads(line))
         except (OSError, EOFError, ValueError) as error:
             if not self._closing:
                 logger.warning("Communication with the fork server failed: %s: %s", type(error).__name__, error)
@@ -267,8 +284,14 @@ class WarmPool:
             self._ready.append(process)
             self._changed.notify_all()
 
-    def _handle_exit(self, line: bytes) -> None:
-        report = json.loads(line)
+    def _handle_report(self, report: dict[str, Any]) -> None:
+        if "pid" not in report:
+            # The server has finished importing. Replace the warm processes, which lack those modules.
+            with self._changed:
+                outdated = [self._ready.pop() for _ in range(len(self._ready) - self._waiting)]
+            for warm in outdated:
+                warm.close()
+            return
         with self._changed:
             process = self._processes.pop(report["pid"], None)
             if process is not None and process in self._ready:
@@ -302,43 +325,3 @@ def _parse_ready_frame(frame: Frame) -> int:
     if frame.kind is not FrameKind.READY:
         raise ValueError(f"A new task process sent {frame.kind.name} instead of READY.")
     return int(bytes(frame.parts[0]))
-
-
-class ReusePool:
-    """Holds used processes briefly for the next task of the same reuse group.
-
-    Without reuse, each short iteration of a ``%%mesh for`` loop would pay for a fork, its imports and an exit.
-    """
-
-    def __init__(self) -> None:
-        self._lock = threading.Lock()
-        self._idle: dict[str, deque[tuple[ForkedProcess, float]]] = {}
-
-    def acquire(self, group: str) -> ForkedProcess | None:
-        """Return a live idle process of `group`, or None."""
-        with self._lock:
-            waiting = self._idle.get(group)
-            while waiting:
-                # Take the most recently used process, so that surplus ones expire.
-                process, _ = waiting.pop()
-                if not process.exited.is_set():
-                    return process
-                process.channel.close()
-            self._idle.pop(group, None)
-        return None
-
-    def release(self, group: str, process: ForkedProcess) -> None:
-        """Make `process` available to the next task of `group`."""
-        with self._lock:
-            self._idle.setdefault(group, deque()).append((process, time.monotonic()))
-
-    def expire(self, before: float) -> None:
-        """Kill the processes that became idle before the monotonic time `before`."""
-        with self._lock:
-            for group, waiting in list(self._idle.items()):
-                while waiting and waiting[0][1] <= before:
-                    process, _ = waiting.popleft()
-                    process.kill()
-                    process.channel.close()
-                if not waiting:
-                    del self._idle[group]

@@ -5,12 +5,12 @@ from __future__ import annotations
 import contextlib
 import gc
 import importlib
-import sys
 from collections.abc import Iterable
 from functools import cache
 from importlib.metadata import entry_points
 
 import computemesh
+from computemesh.utils.errors import log_and_suppress
 from computemesh.utils.garbage_collection import pause_collection
 
 PRELOAD_MODULES = (
@@ -28,7 +28,13 @@ PRELOAD_ATTRIBUTES = ("checkpoint", "progress", "restore", "resume")
 PRELOAD_GROUP = "computemesh.task_preload"
 """Entry point group for further modules to import at startup."""
 DEFERRED_GROUP = "computemesh.task_preload_deferred"
-"""Entry point group for expensive modules that few tasks need. They are preloaded once a task has imported one."""
+"""Entry point group that adds to `DEFERRED_PACKAGES`."""
+DEFERRED_PACKAGES = ("pandas", "scipy", "sklearn")
+"""Packages whose modules are preloaded once a task has imported them.
+
+A package qualifies only if it works in a fork of the process that imported it. Its import must not start a thread that
+it depends on, open a device, or select a backend from environment variables.
+"""
 
 
 @cache
@@ -39,22 +45,34 @@ def get_preload_modules() -> tuple[str, ...]:
 
 @cache
 def get_deferred_modules() -> tuple[str, ...]:
-    """Return the modules to import on demand."""
-    return tuple(entry.value for entry in entry_points(group=DEFERRED_GROUP))
+    """Return the modules and packages to import on demand."""
+    return (*DEFERRED_PACKAGES, *(entry.value for entry in entry_points(group=DEFERRED_GROUP)))
 
 
 def preload(names: Iterable[str]) -> None:
-    """Import the installed modules. Freeze the heap, so that garbage collection in forks does not copy it."""
+    """Import the installed modules, and freeze the heap."""
     for name in names:
         with contextlib.suppress(ModuleNotFoundError), pause_collection():
             importlib.import_module(name)
     for name in PRELOAD_ATTRIBUTES:
         with contextlib.suppress(AttributeError):
             getattr(computemesh, name)
+    freeze_heap()
+
+
+def freeze_heap() -> None:
+    """Exempt all objects from garbage collection, which would otherwise copy their memory in each fork."""
     gc.collect()
     gc.freeze()
 
 
-def uses_deferred_modules() -> bool:
-    """Return whether this process has imported a deferred module."""
-    return any(name in sys.modules for name in get_deferred_modules())
+def select_deferred(imported: Iterable[str]) -> list[str]:
+    """Return the public modules among `imported` that the fork server should import too."""
+    prefixes = tuple(f"{name}." for name in get_deferred_modules())
+    return [name for name in imported if f"{name}.".startswith(prefixes) and "._" not in name]
+
+
+def import_deferred(name: str) -> None:
+    """Import a module if possible. A task may have found it in a directory that only the task searches."""
+    with log_and_suppress(Exception), pause_collection():
+        importlib.import_module(name)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import threading
 
 import pytest
@@ -11,11 +10,6 @@ from distributed import Client
 from computemesh.exceptions import InvalidRequirementError
 from computemesh.kernel.client import connection
 from computemesh.testing import wait_for
-
-
-def test_process_per_cell(process_notebook):
-    pids = [process_notebook.value("%%mesh\nimport os\nos.getpid()") for _ in range(2)]
-    assert len({*pids, os.getpid()}) == 3
 
 
 def test_subprocess_output_order(process_notebook):

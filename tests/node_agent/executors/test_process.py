@@ -28,7 +28,7 @@ import computemesh.runtime.output
 from computemesh.exceptions import TaskDiedError, TaskInterruptedError
 from computemesh.node_agent.executors.process.channel import FrameKind, read_frame
 from computemesh.node_agent.executors.process.pool import WarmPool
-from computemesh.protocol.dask_extensions import SIGNAL_TASK_OP
+from computemesh.protocol.dask_extensions import NEW_PROCESS_ANNOTATION, SIGNAL_TASK_OP
 from computemesh.testing import async_wait_for, wait_for
 from computemesh.testing.waiting import DEFAULT_TIMEOUT
 from tests.node_agent.conftest import Cluster
@@ -52,7 +52,8 @@ def spin() -> None:
 
 
 async def test_runs_in_main_thread_of_new_process(cluster: Cluster) -> None:
-    first, second = await cluster.client.gather([cluster.submit(get_process_info) for _ in range(2)])
+    with dask.annotate(**{NEW_PROCESS_ANNOTATION: True}):
+        first, second = [await cluster.submit(get_process_info) for _ in range(2)]
     assert first["pid"] != second["pid"]
     for info in (first, second):
         assert info["pid"] != os.getpid()
@@ -532,19 +533,14 @@ async def test_close_during_startup() -> None:
     assert not fork_server.is_running()
 
 
-async def test_deferred_preload(own_cluster: Cluster) -> None:
-    def imported(use: bool) -> bool:
-        import sys
+@pytest.mark.parametrize("module", ["ipykernel.kernelapp", pytest.param("scipy.constants", marks=pytest.mark.e2e)])
+async def test_imports_survive_crash(own_cluster: Cluster, module: str) -> None:
+    await own_cluster.submit(exec, f"import colorsys, {module}", {})
 
-        before = "ipykernel.kernelapp" in sys.modules
-        if use:
-            import ipykernel.kernelapp  # noqa: F401
-        return before
+    async def is_preloaded() -> bool:
+        with pytest.raises(TaskDiedError):
+            await own_cluster.submit(os._exit, 1)
+        return await own_cluster.submit(lambda: module in sys.modules)
 
-    assert not await own_cluster.submit(imported, False)
-    assert not await own_cluster.submit(imported, True)
-
-    async def preloaded() -> bool:
-        return await own_cluster.submit(imported, False)
-
-    await async_wait_for(preloaded, "the fork server to import the module")
+    await async_wait_for(is_preloaded, "the fork server to import the module")
+    assert not await own_cluster.submit(lambda: "colorsys" in sys.modules), "unknown modules may not be fork-safe"

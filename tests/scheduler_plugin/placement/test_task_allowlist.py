@@ -10,6 +10,7 @@ import pytest
 
 from computemesh.models.node import ALLOW_ALL_TASKS, TaskAllowlist
 from computemesh.placement.filters import allowlist_violation
+from computemesh.protocol.dask_extensions import PREFER_PROCESS_ANNOTATION
 from computemesh.scheduler_plugin import MeshPlugin
 from computemesh.testing import async_wait_for
 from computemesh.testing.waiting import DEFAULT_TIMEOUT
@@ -129,3 +130,16 @@ async def test_unregister_discards_allowlists():
         await cluster.scheduler.unregister_scheduler_plugin(cluster.plugin.name)
         await cluster.join("plain")
         assert await asyncio.wait_for(future, DEFAULT_TIMEOUT) == 2
+
+
+@pytest.mark.parametrize("joins_later", [False, True])
+async def test_process_only_node_takes_tasks_that_prefer_process(joins_later):
+    nodes = (node("closed", task_allowlist=NIGHT_ONLY), node("restricted", task_allowlist=PROCESS_ONLY))
+    async with mesh("closed", nodes=nodes[:1] if joins_later else nodes) as cluster:
+        with dask.annotate(**{PREFER_PROCESS_ANNOTATION: True}):
+            futures = cluster.client.map(increment, range(20))
+        await async_wait_for(lambda: cluster.state(futures[-1]) == ("queued" if joins_later else "no-worker"))
+        cluster.plugin.update_nodes(nodes)
+        await cluster.join("restricted")
+        assert await asyncio.wait_for(cluster.client.gather(futures), DEFAULT_TIMEOUT) == list(range(1, 21))
+        assert cluster.count_results(futures) == {"restricted": 20}
