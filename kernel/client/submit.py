@@ -29,6 +29,7 @@ from computemesh.kernel.display.reports import Executions, NodeList, Placement, 
 from computemesh.kernel.remote.call import get_function_name, pack_arguments, pack_function, run_call
 from computemesh.kernel.serialization.blobs import MIN_SHARED_SIZE, submit_shared
 from computemesh.kernel.serialization.modules import local_modules_by_value
+from computemesh.kernel.serialization.pickler import split_streams
 from computemesh.models.task_options import parse_replica_count, serialize_comparator
 from computemesh.protocol.dask_extensions import MIGRATABLE_EXECUTOR, PREFER_PROCESS_ANNOTATION
 
@@ -125,7 +126,7 @@ def map(function: Callable[..., object], /, *iterables: Iterable[object], **kwar
     Returns
     -------
     list of MeshFuture
-        One future per item, in order.
+        One future per item, in order. A random generator that several calls share gives each its own stream.
 
     Other Parameters
     ----------------
@@ -147,7 +148,7 @@ def map(function: Callable[..., object], /, *iterables: Iterable[object], **kwar
     options, kwargs = split_keywords(function, kwargs, MapKeywords.__optional_keys__)
     progress = options.pop("progress", False)
     name, ttl = _pop_job_options(options)
-    futures = submit_calls(function, options, zip(*iterables, strict=False), shared_kwargs=kwargs)
+    futures = submit_calls(function, options, zip(*iterables, strict=False), shared_kwargs=kwargs, streams="loop")
     _record_job("map", function, futures, name, ttl)
     if progress and futures:
         show_progress(futures, _get_key_prefix(function))
@@ -414,11 +415,13 @@ def submit_calls(
     *,
     shared_kwargs: Mapping[str, object] = {},
     call_kwargs: Mapping[str, object] = {},
+    streams: Literal["call", "loop", "copy"] = "call",
 ) -> list[MeshFuture[Any]]:
     """Submit one task per row of positional arguments.
 
     `shared_kwargs` are serialized once, with the function. `call_kwargs` are serialized with each row, so that an
-    object that occurs in both keeps its identity.
+    object that occurs in both keeps its identity. `streams` tells `split_streams` whether the rows are a loop.
+    With ``"copy"``, random generators are copied like other objects.
     """
     defaults = {name: value for name, value in config.get_section("tasks").items() if value}
     spec = validate_options({**defaults, **get_options(function), **options})
@@ -434,13 +437,15 @@ def submit_calls(
     with local_modules_by_value():
         shared = pack_function(function, shared_kwargs, uploader, collect_uploads(mesh))
         calls = [uploader.upload(pack_arguments(function, row, call_kwargs, shared_kwargs, shared)) for row in rows]
+    if streams != "copy":
+        shared, calls = split_streams(shared, calls, is_loop=streams == "loop")
 
     prefix, token = _get_key_prefix(function), uuid.uuid4().hex[:16]
     data = shared.data
     is_shared = len(calls) > 1 and len(data) >= MIN_SHARED_SIZE
     payload = submit_shared(client, data, f"{prefix}_function-{token}") if is_shared else data
     arguments = [
-        (payload, list(shared.futures), call.data, list(call.futures)) for call in calls
+        (payload, list(shared.futures), call.data, list(call.futures), index) for index, call in enumerate(calls)
     ]
     # Dask implements retries and priority. The scheduler plugin reads the other options from an annotation.
     dask_options = {"retries": spec.pop("retries", None), "priority": spec.pop("priority", 0), "pure": False}

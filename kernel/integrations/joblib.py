@@ -56,7 +56,8 @@ class MeshBackend(AutoBatchingMixin, ParallelBackendBase):
     def submit(self, func: Callable[[], T], callback: Callable[[MeshFuture[T]], None] | None = None) -> MeshFuture[T]:
         """Submit one batch."""
         # Arguments are hashed for every batch, because a generator may modify an array between batches.
-        (future,) = submit_calls(_batch, self._options, [[func]])
+        # Generators are copied, as by joblib's own process backends. Reseeding would depend on the timing of batches.
+        (future,) = submit_calls(_batch, self._options, [[func]], streams="copy")
         self._futures.add(future)
 
         def on_done(done: MeshFuture[T]) -> None:

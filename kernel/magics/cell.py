@@ -46,7 +46,7 @@ from computemesh.kernel.magics.validation import check_inputs, check_source, loc
 from computemesh.kernel.remote.cell import CellSpec, RunOutcome
 from computemesh.kernel.remote.context import get_shell
 from computemesh.kernel.remote.source import VALUE_KEY, CellSource, CellSyntaxError, InvalidCellError, compile_cell
-from computemesh.kernel.serialization.pickler import Packed, unpack
+from computemesh.kernel.serialization.pickler import Packed, split_streams, unpack
 
 KeptFutures = Mapping[int, Mapping[str, Any]]
 """Futures created by ``--keep``, by run index and variable name."""
@@ -360,9 +360,8 @@ def _serialize_inputs(
         shared = pack_names(names.reads, caller.namespace, limit, code)
     except SerializationError as error:
         raise locate_error(error, caller.namespace) from None
-    if items is None:
-        return shared, [RunInput()]
-    return shared, [RunInput(packed) for packed in pack_items(items, caller.namespace)]
+    shared, packed = split_streams(shared, pack_items(items or (), caller.namespace), is_loop=not args.single)
+    return shared, [RunInput()] if items is None else [RunInput(item) for item in packed]
 
 
 def _upload_inputs(

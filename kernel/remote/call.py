@@ -25,16 +25,16 @@ _ARGUMENTS_KEY = "__mesh_arguments__"
 
 
 def run_call(
-    function: bytes, values: Sequence[Any], arguments: bytes, argument_values: Sequence[Any]
+    function: bytes, values: Sequence[Any], arguments: bytes, argument_values: Sequence[Any], index: int
 ) -> Any:
     """Deserialize and run a call.
 
     `function` and `arguments` come from `pack_function` and `pack_arguments`. `values` and `argument_values` are the
-    results of the futures that they contain.
+    results of the futures that they contain. `index` is the call's position in its submission.
     """
     with record_bundles() as bundles:
-        keywords = unpack(function, {"__name__": "__main__"}, values)
-        keywords |= unpack(arguments, {"__name__": "__main__"}, argument_values)
+        keywords = unpack(function, {"__name__": "__main__"}, values, index)
+        keywords |= unpack(arguments, {"__name__": "__main__"}, argument_values, index)
     args, kwargs = keywords.pop(_ARGUMENTS_KEY)
     func = keywords.pop(FUNCTION_KEY)
     with in_working_directory(keywords.pop(FILES_KEY, None)):

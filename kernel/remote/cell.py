@@ -131,9 +131,9 @@ def run_cell(
             with capture_output(sink), scope.activate(cell.timeout), _as_main_module(namespace):
                 cell.source.add_to_linecache()
                 _import_modules(cell.modules, namespace)
-                namespace.update(unpack(shared, namespace, shared_values))
+                namespace.update(unpack(shared, namespace, shared_values, index))
                 if item is not None:
-                    _bind_target(cell.target, unpack(item, namespace, item_values), namespace)
+                    _bind_target(cell.target, unpack(item, namespace, item_values, index), namespace)
                 files = namespace.pop(FILES_KEY, None)
                 input_names = frozenset(namespace)
                 try:

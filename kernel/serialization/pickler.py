@@ -13,10 +13,11 @@ import io
 import marshal
 import pickle
 import sys
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from types import BuiltinFunctionType, CellType, CodeType, FunctionType, ModuleType, NoneType
 from typing import TYPE_CHECKING, Any
 
@@ -24,6 +25,7 @@ import cloudpickle
 
 from computemesh.kernel.analysis import assigned_globals, referenced_globals
 from computemesh.kernel.serialization.blobs import MIN_BLOB_SIZE
+from computemesh.kernel.serialization.generators import advance, get_generator_types, reduce_global, reseed
 from computemesh.kernel.serialization.modules import activate, find_imports, has_imports, local_modules_by_value
 from computemesh.kernel.serialization.wrappers import reduce_wrapper
 
@@ -32,6 +34,7 @@ if TYPE_CHECKING:
 
 _namespace: ContextVar[dict[str, Any] | None] = ContextVar("computemesh_namespace", default=None)
 _future_results: ContextVar[Sequence[Any]] = ContextVar("computemesh_values", default=())
+_run_index: ContextVar[int] = ContextVar("computemesh_run_index", default=0)
 _CONSTANT_TYPES = (NoneType, int, float, complex, str, bytes, ModuleType, FunctionType, BuiltinFunctionType, type)
 
 
@@ -77,6 +80,12 @@ class Packed:
     """Globals used by the functions that were pickled with their own copy of them."""
     mutable_globals: frozenset[str] = frozenset()
     """Those of `copied_globals` that the functions could assign or modify."""
+    generators: tuple[object, ...] = ()
+    """The sender's random generators among the values, except for the global ones."""
+    generator_stream: bytes = b""
+    """A pickle of `generators` that shares the memo of the parts, so that it loads as the receiver's copies."""
+    seeds: tuple[bytes | None, ...] = ()
+    """Set by `split_streams`: for each generator, the seed of the runs' streams, or None to keep its state."""
 
     @property
     def data(self) -> bytes:
@@ -119,7 +128,10 @@ class Packer:
 
     def finish(self, *, named: bool) -> Packed:
         """Return all parts and their dependencies."""
-        pickler = self._pickler
+        pickler, start = self._pickler, self._file.tell()
+        generators = tuple(pickler.generators)
+        if generators:
+            pickler.dump(generators)
         return Packed(
             tuple(self._parts),
             self.required_globals,
@@ -128,6 +140,8 @@ class Packer:
             imports=frozenset(pickler.imports),
             copied_globals=frozenset(pickler.copied_globals),
             mutable_globals=frozenset(pickler.mutable_globals),
+            generators=generators,
+            generator_stream=self._file.getbuffer()[start:].tobytes(),
         )
 
     def _keep_in_band(self, buffer: pickle.PickleBuffer) -> bool:
@@ -147,14 +161,41 @@ def pack(value: object, namespace: dict[str, Any], *, local_modules: bool = Fals
     return packer.finish(named=False)
 
 
-def unpack(data: bytes, namespace: dict[str, Any], values: Sequence[object] = ()) -> Any:
-    """Deserialize `Packed.data` and bind its functions to `namespace`. `values` are the results of its futures."""
+def split_streams(shared: Packed, items: Sequence[Packed], *, is_loop: bool) -> tuple[Packed, list[Packed]]:
+    """Give each run of a submission its own random streams, and advance the sender's generators.
+
+    All runs receive `shared`, and each receives one of `items`. A generator that only one run receives arrives
+    unchanged. With `is_loop`, those in `shared` are reseeded even if the loop has only one run.
+    """
+    generators = {id(generator): generator for packed in (shared, *items) for generator in packed.generators}
+    seeds = {identity: advance(generator) for identity, generator in generators.items()}
+    receivers = Counter(id(generator) for item in items for generator in item.generators)
+    split = {identity for identity, count in receivers.items() if count > 1}
+    if is_loop:
+        split |= set(map(id, shared.generators))
+
+    def add_seeds(packed: Packed, salt: bytes) -> Packed:
+        if split.isdisjoint(identities := [id(generator) for generator in packed.generators]):
+            return packed
+        return replace(packed, seeds=tuple(seeds[key] + salt if key in split else None for key in identities))
+
+    # A run gets two copies of a generator that is in both inputs. The salt keeps those independent.
+    return add_seeds(shared, b"shared"), [add_seeds(item, b"item") for item in items]
+
+
+def unpack(data: bytes, namespace: dict[str, Any], values: Sequence[object] = (), run_index: int = 0) -> Any:
+    """Deserialize `Packed.data` and bind its functions to `namespace`.
+
+    `values` are the results of its futures. `run_index` selects the random streams (see `split_streams`).
+    """
     namespace_token, values_token = _namespace.set(namespace), _future_results.set(values)
+    index_token = _run_index.set(run_index)
     try:
         return pickle.loads(data)  # noqa: S301 - sent by the job's own user
     finally:
         _namespace.reset(namespace_token)
         _future_results.reset(values_token)
+        _run_index.reset(index_token)
 
 
 def module_names(values: Mapping[str, object]) -> dict[str, str]:
@@ -180,11 +221,17 @@ class _Envelope:
         streams = [(part.stream, part.standalone) for part in packed.parts]
         buffers = [buffer for part in packed.parts for buffer in part.buffers]
         names = [part.name for part in packed.parts] if packed.named else None
-        return _load_parts, (names, streams, buffers, packed.modules)
+        if packed.seeds:
+            streams.append((packed.generator_stream, False))
+        return _load_parts, (names, streams, buffers, packed.modules, packed.seeds)
 
 
 def _load_parts(
-    names: list[str] | None, streams: list[tuple[bytes | int, bool]], buffers: list[object], modules: bytes | int | None
+    names: list[str] | None,
+    streams: list[tuple[bytes | int, bool]],
+    buffers: list[object],
+    modules: bytes | int | None,
+    seeds: Sequence[bytes | None],
 ) -> object:
     if modules is not None:
         activate(_resolve_stream(modules))
@@ -196,6 +243,9 @@ def _load_parts(
         pickle.loads(_resolve_stream(stream), buffers=resolved) if standalone else unpickler.load()  # noqa: S301
         for stream, standalone in streams
     ]
+    for generator, seed in zip(values.pop() if seeds else (), seeds, strict=True):
+        if seed is not None:
+            reseed(generator, seed, _run_index.get())
     return values[0] if names is None else dict(zip(names, values, strict=True))
 
 
@@ -204,7 +254,7 @@ def _resolve_stream(stream: bytes | int) -> bytes:
 
 
 class _NamespacePickler(cloudpickle.Pickler):
-    """Pickles a namespace's functions without their globals, and collects futures and imports."""
+    """Pickles a namespace's functions without their globals, and collects futures, imports and random generators."""
 
     def __init__(
         self, file: io.BytesIO, namespace: dict[str, Any], buffer_callback: Callable[[pickle.PickleBuffer], bool]
@@ -216,8 +266,14 @@ class _NamespacePickler(cloudpickle.Pickler):
         self.futures: list[Future[Any]] = []
         self.copied_globals: set[str] = set()
         self.mutable_globals: set[str] = set()
+        self.generators: list[object] = []
+        self._generator_types = get_generator_types()
 
     def reducer_override(self, obj: object) -> object:
+        if issubclass(type(obj), self._generator_types):
+            if (reference := reduce_global(obj)) is not None:
+                return reference
+            self.generators.append(obj)
         reduction = reduce_wrapper(obj)
         if reduction is not None:
             return reduction
