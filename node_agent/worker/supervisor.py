@@ -186,7 +186,7 @@ class WorkerSupervisor:
 
     def _send_task_defaults(self) -> None:
         defaults = self._task_defaults
-        self.send(defaults if self.allows_migratable_default else msgspec.structs.replace(defaults, migrate=False))
+        self.send(defaults if self.allows_migratable_default else msgspec.structs.replace(defaults, migratable=False))
 
     async def check_address(self) -> bool:
         """Restart the worker if the machine has lost its IP address. Return False if the check must be repeated."""
