@@ -40,6 +40,7 @@ __all__ = [
     "restore",
     "resume",
     "run",
+    "set_env_vars",
     "submit",
     "task",
     "upload",

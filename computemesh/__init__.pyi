@@ -7,6 +7,7 @@ from .kernel.client.cluster import MeshCluster as MeshCluster
 from .kernel.client.connection import Mesh as Mesh
 from .kernel.client.connection import connect as connect
 from .kernel.client.decorator import task as task
+from .kernel.client.env_vars import set_env_vars as set_env_vars
 from .kernel.client.futures import MeshFuture as MeshFuture
 from .kernel.client.jobs import Job as Job
 from .kernel.client.jobs import job as job

@@ -119,6 +119,12 @@ properties:
             type: [string, number]
             format: duration
             minimum: 0
+          client-grace-period:
+            description: >-
+              Time for which a scheduler keeps the tasks, results and output of a client that is asleep or offline.
+            type: [string, number]
+            format: duration
+            minimum: 0
           certificate-lifetime:
             description: >-
               Validity of the certificates within a cluster. They are renewed automatically.
@@ -550,6 +556,11 @@ properties:
             type: [string, number]
             format: bytes
             minimum: 0
+          env-vars:
+            description: >-
+              Names or patterns, such as `AWS_*`, of the client's environment variables to set for its tasks.
+            type: [string, array]
+            items: {type: string}
           files:
             description: Files and directories to upload with a papermill notebook.
             type: [string, array]

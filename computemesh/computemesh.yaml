@@ -23,6 +23,7 @@ computemesh:
     worker-idle-timeout: 2 minutes
     warm-workers: 4
     grace-period: 2 minutes
+    client-grace-period: 1 hour
     certificate-lifetime: 1 day
     client-grace-period: 1 hour
     scheduler-memory: 4 GB
@@ -119,4 +120,5 @@ computemesh:
     interrupt-grace: 2 s
     checkpoint: false
     max-checkpoint-size: 2 GB
+    env-vars: []
     files: []

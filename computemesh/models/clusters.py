@@ -124,6 +124,8 @@ class ClusterInfo:
     """Seconds since the epoch."""
     scheduler_starts: int = 0
     """Number of scheduler starts. If it changes, existing futures are lost."""
+    scheduler_restarted_at: float = 0.0
+    """When a new scheduler last replaced one that had exited, in seconds since the epoch. 0 if that never happened."""
     python: str = ""
     environment: str = ""
     """Digest of the requested environment."""

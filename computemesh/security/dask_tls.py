@@ -10,10 +10,11 @@ from typing import Any
 
 from distributed.security import Security
 
+from computemesh.net.reconnect import Reconnector, ReconnectState
 from computemesh.security.certificates import MeshSSLContext
 from computemesh.security.cluster_credentials import AUTHORITY_FILE, CERTIFICATE_FILE, METADATA_FILE
 from computemesh.security.cluster_credentials import save_cluster_credentials as save_cluster_credentials
-from computemesh.security.peer_verification import PeerVerifier
+from computemesh.security.peer_verification import RECONNECTOR_ARGUMENT, PeerVerifier
 
 
 class ClusterSecurity(Security):
@@ -28,6 +29,8 @@ class ClusterSecurity(Security):
         A directory that `save_cluster_credentials` has written.
     report : callable, optional
         See `PeerVerifier`.
+    reconnect : ReconnectState, optional
+        If given, the connections of clients to the scheduler survive network outages.
 
     Attributes
     ----------
@@ -42,7 +45,12 @@ class ClusterSecurity(Security):
     >>> client = Client(security.scheduler_address, security=security)  # doctest: +SKIP
     """
 
-    def __init__(self, directory: Path, report: Callable[[str, str, str], None] | None = None) -> None:
+    def __init__(
+        self,
+        directory: Path,
+        report: Callable[[str, str, str], None] | None = None,
+        reconnect: ReconnectState | None = None,
+    ) -> None:
         own = str(directory / CERTIFICATE_FILE)
         super().__init__(  # type: ignore[no-untyped-call]
             require_encryption=True,
@@ -51,6 +59,7 @@ class ClusterSecurity(Security):
         )
         metadata = json.loads((directory / METADATA_FILE).read_bytes())
         self.directory = directory
+        self.reconnect = reconnect
         self.cluster: str = metadata["cluster"]
         self.scheduler_address: str = metadata["scheduler"]
         self.verifier = PeerVerifier(self.scheduler_address, report)
@@ -65,8 +74,10 @@ class ClusterSecurity(Security):
         return MeshSSLContext.from_files(protocol, self.directory / AUTHORITY_FILE, own, own)
 
     def get_connection_args(self, role: str) -> dict[str, Any]:
-        """Return Dask's connection arguments, which are the same for each `role`."""
+        """Return Dask's connection arguments. Those for the role ``client`` must be used on one event loop."""
+        reconnect = self.reconnect if role == "client" else None
         return {
+            RECONNECTOR_ARGUMENT: {self.scheduler_address: Reconnector(reconnect)} if reconnect else {},
             "ssl_context": self._client_context,
             "require_encryption": True,
             "extra_conn_args": {},

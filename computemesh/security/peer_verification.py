@@ -12,6 +12,7 @@ import logging
 import ssl
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Protocol
 from weakref import WeakKeyDictionary
 
@@ -24,6 +25,8 @@ from computemesh.security.certificates import CLOCK_SKEW_MARGIN, Role, parse_pee
 logger = logging.getLogger("computemesh")
 
 _VERIFIER_ARGUMENT = "peer_verifier"
+RECONNECTOR_ARGUMENT = "reconnectors"
+"""Connection argument that holds a `computemesh.net.reconnect.Reconnector` for each address that supports one."""
 
 
 def _log_refusal(kind: str, peer: str, reason: str) -> None:
@@ -135,7 +138,10 @@ class _TLSConnector(tcp.TLSConnector):
     async def connect(self, address: str, deserialize: bool = True, **connection_args: Any) -> Comm:
         # Dask creates one connector per connection.
         self.comm_class = _comm_factory(connection_args)  # type: ignore[assignment]
-        return await super().connect(address, deserialize, **connection_args)  # type: ignore[no-any-return, no-untyped-call]
+        connect = partial(super().connect, address, deserialize, **connection_args)
+        reconnector = connection_args.get(RECONNECTOR_ARGUMENT, {}).get(self.prefix + address)
+        comm: Comm = await (reconnector.open(self.prefix + address, deserialize, connect) if reconnector else connect())
+        return comm
 
 
 class _TLSListener(tcp.TLSListener):

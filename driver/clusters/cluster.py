@@ -145,6 +145,7 @@ class Cluster:
         """Decayed slot-seconds."""
         self.notice = AllocationNotice()
         self.scheduler_starts = 0
+        self._scheduler_restarted_at = 0.0
         self.requested_at = time.monotonic()
         """When a client last asked for this cluster."""
         self.used_at = time.monotonic()
@@ -221,6 +222,7 @@ class Cluster:
             options=record.options,
             created_at=record.created_at,
             scheduler_starts=self.scheduler_starts,
+            scheduler_restarted_at=self._scheduler_restarted_at,
             python=record.environment.python,
             environment=self.requested_environment.digest,
             scheduler_environment=record.environment.digest if self.accepts_workers else "",
@@ -439,6 +441,7 @@ class Cluster:
         self.used_at = time.monotonic()
         self._views = NodeViews(self._get_packages(), adopted=message.orphaned)
         if not message.orphaned and self.scheduler_starts > 1:
+            self._scheduler_restarted_at = time.time()
             self.migrations.reset(self.allocations)
         self.supervisor.send(self.notice)
         verb = "was adopted from the previous driver with its running tasks" if message.orphaned else "started"

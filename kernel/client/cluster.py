@@ -15,6 +15,7 @@ from distributed import Client, Status, rpc
 from distributed.deploy import Cluster
 from distributed.exceptions import WorkerStartTimeoutError
 from distributed.objects import SchedulerInfo
+from distributed.protocol.serialize import ToPickle
 from distributed.utils import Log, Logs, NoOpAwaitable
 
 from computemesh import config
@@ -31,7 +32,9 @@ from computemesh.kernel.display.cluster import (
 )
 from computemesh.models.clusters import ClusterInfo, ClusterOptions
 from computemesh.models.environment import EnvironmentSpec
+from computemesh.protocol.dask_extensions import SET_ENV_VARS_OP
 from computemesh.runtime.cluster import get_task_security
+from computemesh.runtime.env_vars import EnvVars
 from computemesh.security.credentials import Identity, find_identity, home_directory
 from computemesh.security.dask_tls import ClusterSecurity
 
@@ -134,6 +137,7 @@ class MeshCluster(Cluster):
         self._pid, self._created_at = os.getpid(), time.monotonic()
         self._loop_runner.start()
         self.status = Status.running
+        self.send_env_vars()
 
     @property
     def id(self) -> str:
@@ -229,9 +233,18 @@ class MeshCluster(Cluster):
         client = connect_to_cluster(self.security, self._session)
         client.cluster = self
         self._clients.add(client)
+        client.send_env_vars()
         self._session.wait_for_first_workers()
         self._session.share_workspace()
         return client
+
+    def send_env_vars(self) -> None:
+        """Send the session's environment variables, for clients that do not send them with their graphs.
+
+        :meta private:
+        """
+        if values := self._session.env_vars.collect():
+            self._call_scheduler(SET_ENV_VARS_OP, variables=ToPickle(EnvVars(values)))
 
     def get_other_client(self, security: ClusterSecurity) -> MeshClient:
         """Return a client of another cluster of this user. It is closed with this object.

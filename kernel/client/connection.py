@@ -141,6 +141,11 @@ class Mesh:
             return bool(self.cluster.status != Status.running)
         return self._client.status not in {"running", "connecting"} and not self._address
 
+    @property
+    def reconnecting(self) -> bool:
+        """Whether the connection is interrupted. Calls wait until it is resumed or the grace period has ended."""
+        return self.cluster is not None and self.cluster.session.reconnecting
+
     def update_environment(self) -> None:
         """Install the packages that were added to this interpreter on the cluster, and wait for that.
 
@@ -316,6 +321,8 @@ class Mesh:
     def __repr__(self) -> str:
         if self._client.status != "running":
             return f"<Mesh: {self._client.status}>"
+        if self.reconnecting:
+            return f"<Mesh: {self._describe_address()}, reconnecting>"
         if self.cluster is not None:
             info = self.cluster.session.try_refresh()
             size = f"{format_count(count_workers(info), 'worker')}, {format_count(info.slots, 'slot')}"
@@ -534,7 +541,8 @@ def _connect_to_address(address: str, timeout: float) -> MeshClient:
 
 def _connect_task(security: ClusterSecurity) -> MeshClient:
     # The name tells the scheduler that this client must not keep the cluster running.
-    return connect_to_cluster(security, name="worker-task")
+    # As in a worker's thread, results do not pass through the scheduler.
+    return connect_to_cluster(security, name="worker-task", direct_to_workers=True)
 
 
 def _close_stale_client(client: Client) -> None:

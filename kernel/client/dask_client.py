@@ -6,21 +6,25 @@ import asyncio
 import threading
 import time
 import warnings
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from typing import Any
 
 from distributed import Client
 from distributed.client import SourceCode
+from distributed.protocol.serialize import ToPickle
 
-from computemesh.exceptions import ClusterStartError
+from computemesh.exceptions import ClusterStartError, RequestRejectedError, TaskInterruptedError
 from computemesh.kernel.client import dask_compat
 from computemesh.kernel.client.dashboard import client_html, dashboard_url
+from computemesh.kernel.client.env_forwarding import redact
 from computemesh.kernel.client.session import ClusterSession
 from computemesh.kernel.remote.context import get_shell
 from computemesh.kernel.serialization.modules import wrap_graph
 from computemesh.models.jobs import CELL_FILENAME_PREFIX
+from computemesh.protocol.dask_extensions import SET_ENV_VARS_OP
+from computemesh.runtime.env_vars import EnvVars
 from computemesh.security.dask_tls import ClusterSecurity
 from computemesh.utils.formatting import format_count
 
@@ -45,7 +49,7 @@ def current_job_label() -> JobLabel:
     shell = get_shell()
     # IPython stores the source of the running cell here. Dask reads the same attribute.
     text = str(getattr(getattr(shell, "history_manager", None), "_i00", ""))
-    title = text.lstrip()[:MAX_TITLE_LENGTH].partition("\n")[0].rstrip()
+    title = redact(text).lstrip()[:MAX_TITLE_LENGTH].partition("\n")[0].rstrip()
     return make_job_label(shell.execution_count, title) if shell and title else ()
 
 
@@ -71,12 +75,15 @@ class MeshClient(Client):
     """
 
     disconnected_at: float | None = None
+    loss_reason = ""
+    """Why the connection to the scheduler was lost, if that is known, and what to do next."""
 
     def __init__(self, *args: Any, session: ClusterSession | None = None, **kwargs: Any) -> None:
         if hasattr(self, "_session"):
             return  # `redirect` has made ``Client()`` return this existing client.
         self._session = session
         self._stop_reason = ""
+        self._sent_env_vars: dict[str, str | None] = {}
         super().__init__(*args, **kwargs)  # type: ignore[no-untyped-call]
         # The first connection should fail fast, but a restarting scheduler needs more time.
         dask_compat.set_reconnect_timeout(self, RECONNECT_TIMEOUT)
@@ -131,8 +138,21 @@ class MeshClient(Client):
             self._stop_reason = self._session.explain_stop(self.security.cluster)
         return self._stop_reason
 
+    def send_env_vars(self, force: Collection[str] = ()) -> None:
+        """Send the session's variables that have changed, and those in `force`, which another kernel may have set."""
+        if self._session is None:
+            return
+        values = self._session.env_vars.collect()
+        sent = self._sent_env_vars
+        changed = {name: value for name, value in values.items() if name in force or sent.get(name, False) != value}
+        if changed and not dask_compat.call_scheduler(self, SET_ENV_VARS_OP, variables=ToPickle(EnvVars(changed))):
+            raise RequestRejectedError("The scheduler is too old to set environment variables. Upgrade the driver.")
+        self._sent_env_vars = values
+
     def sync(self, func: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Run a coroutine function on the client's event loop, and explain a long wait of the main thread."""
+        if self.status == "closed" and self.loss_reason:  # Dask would report that its event loop is closed.
+            raise TaskInterruptedError(self.loss_reason)
         if self._session is None or threading.current_thread() is not threading.main_thread():
             return super().sync(func, *args, **kwargs)  # type: ignore[no-untyped-call]
         self._session.update_environment()  # `run`, `scatter` and plugins also send code and objects.
@@ -149,6 +169,7 @@ class MeshClient(Client):
     def _graph_to_futures(self, expr: Any, *args: Any, **kwargs: Any) -> Any:
         if self._session is not None and not self.asynchronous:  # An installation would block the event loop.
             self._session.update_environment()
+            self.send_env_vars()
         return super()._graph_to_futures(wrap_graph(expr), *args, **kwargs)  # type: ignore[no-untyped-call]
 
     @staticmethod
@@ -159,7 +180,10 @@ class MeshClient(Client):
         return (*current_job_label(), *Client._get_computation_code(None, nframes))
 
     async def _reconnect(self) -> None:
-        self.disconnected_at = time.time()
+        self.disconnected_at, self._sent_env_vars = time.time(), {}
+        self.loss_reason = dask_compat.get_loss_reason(self)
+        if self.loss_reason:
+            dask_compat.cancel_futures(self, self.loss_reason)
         if self._session is not None:
             self._stop_watcher = asyncio.create_task(self._close_if_stopped())
         # Bypass Dask's decorator, which logs a traceback whenever a new client cancels this attempt.

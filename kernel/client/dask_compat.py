@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from computemesh.net.resumable import ResumableComm
+
 if TYPE_CHECKING:
     from distributed import Client
 
@@ -21,6 +23,19 @@ def remove_event_handler(client: Client, topic: str) -> None:
 def set_reconnect_timeout(client: Client, seconds: float) -> None:
     """Set how long a connected client tries to reconnect."""
     client._timeout = seconds
+
+
+def get_loss_reason(client: Client) -> str:
+    """Return why the client's stream could not be resumed, or an empty string if that is unknown."""
+    comm = client.scheduler_comm.comm if client.scheduler_comm is not None else None
+    return comm.loss_reason if isinstance(comm, ResumableComm) else ""
+
+
+def cancel_futures(client: Client, message: str) -> None:
+    """Cancel all futures as Dask does when it loses the scheduler, but with another message."""
+    for state in list(client.futures.values()):
+        state.cancel(reason="scheduler-connection-lost", msg=message)
+    client.futures.clear()
 
 
 def inherit_default_config(old: Client, new: Client) -> None:

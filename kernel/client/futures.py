@@ -16,6 +16,7 @@ from computemesh.exceptions import TaskInterruptedError
 from computemesh.kernel.client.dask_client import MeshClient
 from computemesh.kernel.display.progress import format_panel_link
 from computemesh.kernel.display.renderers import show_live
+from computemesh.net.resumable import SchedulerLostError
 
 T = TypeVar("T")
 
@@ -66,12 +67,17 @@ def scheduler_lost_error(error: BaseException, client: Client) -> TaskInterrupte
     """Return the error to raise if a lost scheduler connection caused `error`, or else None."""
     # Dask's error for one future has a `reason` attribute. Its error for several has the reason only in the message.
     reasons = f"{getattr(error, 'reason', '')} {error}"
-    if not isinstance(error, CancelledError) or "scheduler-connection-lost" not in reasons:
+    is_lost = isinstance(error, CancelledError) and "scheduler-connection-lost" in reasons
+    if not is_lost and not isinstance(error, SchedulerLostError):
         return None
     disconnected_at = client.disconnected_at if isinstance(client, MeshClient) else None
     timestamp = time.strftime(" at %H:%M:%S", time.localtime(disconnected_at)) if disconnected_at else ""
     if isinstance(client, MeshClient) and (reason := client.explain_stop()):
         return TaskInterruptedError(f"{reason} Its results are lost. Submit the tasks again to start a new cluster.")
+    if isinstance(error, SchedulerLostError):
+        return TaskInterruptedError(str(error))
+    if isinstance(client, MeshClient) and client.loss_reason:
+        return TaskInterruptedError(client.loss_reason)
     return TaskInterruptedError(
         f"The scheduler was restarted{timestamp}, or the connection to it was lost. Submit the tasks again."
     )
@@ -82,7 +88,7 @@ def translate_errors(client: Client) -> Iterator[None]:
     """Raise `TaskInterruptedError` for cancelled tasks, and suggest `upload` for files that are missing on a node."""
     try:
         yield
-    except CancelledError as error:
+    except (CancelledError, SchedulerLostError) as error:
         lost = scheduler_lost_error(error, client)
         raise lost or TaskInterruptedError(f"The task {getattr(error, 'key', '')} was cancelled.") from None
     except FileNotFoundError as error:

@@ -379,9 +379,18 @@ def job(id: str | int) -> Job:  # noqa: A002
             return _load_job(other.client(), other.record)
     records += [other.record for other in others]
     names = ", ".join([*(record.id for record in records), *_local_jobs]) or "none"
-    raise JobNotFoundError(
-        f"User {_get_user()} has no job {id!r}. Known jobs: {names}. Unnamed jobs end with their process, and named "
-        "jobs expire after their ttl."
+    raise JobNotFoundError(f"User {_get_user()} has no job {id!r}. Known jobs: {names}. {_explain_missing_job(mesh)}")
+
+
+def _explain_missing_job(mesh: Mesh) -> str:
+    if mesh.cluster is not None and (info := mesh.cluster.session.try_refresh()).scheduler_restarted_at:
+        return (
+            f"The scheduler of cluster {info.id} was restarted on {_format_time(info.scheduler_restarted_at)}, and all "
+            "earlier jobs were lost. Submit them again."
+        )
+    return (
+        "Unnamed jobs end with their process. Named jobs expire after their ttl, and are lost if their cluster is "
+        "stopped or its scheduler is restarted."
     )
 
 

@@ -12,6 +12,7 @@ import time
 import weakref
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 
 from cryptography import x509
@@ -26,13 +27,17 @@ from computemesh.exceptions import (
     DriverUnreachableError,
     RequestRejectedError,
 )
+from computemesh.kernel.client.env_forwarding import EnvForwarding
 from computemesh.kernel.client.named_environment import load_named_environment
 from computemesh.kernel.client.renewal import CertificateRenewer
 from computemesh.kernel.display.cluster import STATUS_DELAY, StatusLine, describe_wait
+from computemesh.kernel.display.progress import RECONNECTING
 from computemesh.kernel.workspace.export import ServerProcess, select_workspace
 from computemesh.models.clusters import AllocationState, ClusterInfo, ClusterOptions, ClusterPhase, ClusterRequest
 from computemesh.models.environment import EnvironmentSpec
 from computemesh.net.api_client import DriverClient
+from computemesh.net.reconnect import ReconnectState
+from computemesh.net.resumable import ResumableComm
 from computemesh.security.credentials import Identity
 from computemesh.security.dask_tls import ClusterSecurity, save_cluster_credentials
 from computemesh.utils.errors import log_and_suppress
@@ -109,6 +114,8 @@ class ClusterSession:
         self._file_server: ServerProcess | None = None
         self._next_update = 0.0
         self._reported: set[str] = set()
+        self._interrupted: set[ResumableComm] = set()
+        self.env_vars = EnvForwarding()
         self._lock = threading.RLock()
         self._directory = Path(tempfile.mkdtemp(prefix="computemesh-cluster-"))
         self._remove_directory = weakref.finalize(self, _remove_directory, self._directory, os.getpid())
@@ -131,6 +138,11 @@ class ClusterSession:
     def driver(self) -> DriverClient:
         """A client of the driver's API."""
         return DriverClient(self.identity, timeout=max(self.timeout, REQUEST_TIMEOUT))
+
+    @property
+    def reconnecting(self) -> bool:
+        """Whether a client is waiting for the network, in order to resume its connection to the scheduler."""
+        return bool(self._interrupted)
 
     def start(self) -> None:
         """Start or reuse the cluster, wait for its scheduler and fetch credentials.
@@ -257,7 +269,8 @@ class ClusterSession:
         directory = self._directory / cluster
         directory.mkdir(mode=0o700, exist_ok=True)
         save_cluster_credentials(directory, credentials)
-        return ClusterSecurity(directory), (time.time() + expires_at) / 2
+        reconnect = ReconnectState(partial(self._explain_loss, cluster), self._interrupted)
+        return ClusterSecurity(directory, reconnect=reconnect), (time.time() + expires_at) / 2
 
     def refresh(self, timeout: float = REQUEST_TIMEOUT) -> ClusterInfo:
         """Fetch, store and return `info`."""
@@ -283,6 +296,18 @@ class ClusterSession:
                 stopped = f"Cluster {cluster} was stopped"  # A restarted driver no longer knows the reason.
                 return str(error) if str(error).startswith(stopped) else f"{stopped}."
         return ""
+
+    def _explain_loss(self, cluster: str) -> str:
+        """Like `explain_stop`, but also report a scheduler that the driver cannot restart."""
+        try:
+            info = DriverClient(self.identity, timeout=STATUS_TIMEOUT, rediscover=False).cluster(cluster)
+        except DriverUnreachableError:
+            return ""
+        except (DriverError, OSError):
+            return self.explain_stop(cluster)
+        return (
+            f"The scheduler of cluster {cluster} has failed: {info.error}" if info.phase is ClusterPhase.FAILED else ""
+        )
 
     def configure(self, options: ClusterOptions) -> None:
         """Replace the options of the cluster, and of any cluster that replaces it."""
@@ -375,6 +400,10 @@ class ClusterSession:
         polled_at, settled = 0.0, False
         while not self._closed.wait(BUSY_POLL_INTERVAL):
             now, since = time.monotonic(), self._waiting_since
+            if self.reconnecting:
+                self._show_status(RECONNECTING)
+                settled = False
+                continue
             is_new_wait = since is not None and polled_at < since + STATUS_DELAY <= now
             if is_new_wait or not settled or now - polled_at >= IDLE_POLL_INTERVAL:
                 polled_at, info = now, self.try_refresh()

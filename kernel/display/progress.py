@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from html import escape
 
 MAX_BARS = 12
+RECONNECTING = "Reconnecting to the cluster. Your tasks keep running."
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,7 +26,7 @@ class Progress:
     """Node of each active run, by run index."""
     seconds: float
     note: str = ""
-    """Reason why no run has started, if any."""
+    """Reason why no run has started or why no progress is reported, if any."""
     bars: Mapping[int, str] = field(default_factory=dict)
     """Reported progress or current progress bar line, by run index."""
     stage: str = ""

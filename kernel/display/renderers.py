@@ -17,7 +17,13 @@ from collections.abc import Callable, Mapping
 from html import escape
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from computemesh.kernel.display.progress import Progress, format_bars, format_progress_html, format_progress_text
+from computemesh.kernel.display.progress import (
+    RECONNECTING,
+    Progress,
+    format_bars,
+    format_progress_html,
+    format_progress_text,
+)
 from computemesh.kernel.display.stream import Renderer
 from computemesh.kernel.remote.context import get_shell
 
@@ -109,6 +115,7 @@ class TerminalRenderer:
 
     def __init__(self) -> None:
         self._progress_visible = False
+        self._note = ""
 
     def text(self, stream: str, text: str) -> None:
         """Write text to stdout or stderr."""
@@ -128,11 +135,14 @@ class TerminalRenderer:
         """Ignore the request and keep earlier output."""
 
     def progress(self, progress: Progress) -> None:
-        """Overwrite the progress line if stderr is a terminal."""
+        """Overwrite the progress line if stderr is a terminal. A log gets only one line for each outage."""
         if sys.stderr.isatty():
             sys.stderr.write(ERASE_LINE + format_progress_text(progress))
             sys.stderr.flush()
             self._progress_visible = True
+        elif progress.note == RECONNECTING != self._note:
+            self.text("stderr", f"{RECONNECTING}\n")
+        self._note = progress.note
 
     def finished(self, text: str) -> None:
         """Replace a visible progress line with a summary."""

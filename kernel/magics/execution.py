@@ -24,7 +24,7 @@ from computemesh import config
 from computemesh.exceptions import ComputeMeshError, TaskDiedError, TaskInterruptedError
 from computemesh.kernel.client.connection import Mesh
 from computemesh.kernel.client.futures import scheduler_lost_error
-from computemesh.kernel.display.progress import Progress, format_interrupted, format_summary
+from computemesh.kernel.display.progress import RECONNECTING, Progress, format_interrupted, format_summary
 from computemesh.kernel.display.stream import LiveOutput, Renderer
 from computemesh.kernel.magics.graph import CellGraph, CellOptions, RunInput, submit_kept_value
 from computemesh.kernel.remote.cell import CellFailedError, CellSpec, RunOutcome
@@ -247,7 +247,9 @@ class CellExecution:
             try:
                 self.output.show(self._messages.get(timeout=max(0.0, deadline - time.monotonic())))
             except Empty:
-                return
+                if not self._mesh.reconnecting:
+                    return
+                deadline = time.monotonic() + LATE_OUTPUT_TIMEOUT
 
     def _show_pending_output(self) -> None:
         with suppress(Empty):
@@ -260,7 +262,9 @@ class CellExecution:
             return
         self._next_progress = now + (PROGRESS_INTERVAL if self._shown_progress else FIRST_PROGRESS_INTERVAL)
         self._shown_progress = True
-        if self.output.nodes or self._done:
+        if self._mesh.reconnecting:
+            self._note = RECONNECTING
+        elif self.output.nodes or self._done:
             self._note = ""
         elif now >= self._next_explain:
             self._note = self._explain_pending()

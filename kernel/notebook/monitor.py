@@ -332,7 +332,7 @@ class NotebookMonitor:
                     raise NotebookNodeLostError from None
                 raise connection_error or TaskInterruptedError("The notebook was cancelled") from None
             while self._received < outcome.messages:  # Messages can arrive after the result.
-                if not self._receive(messages, timeout=2.0):
+                if not self._receive(messages, timeout=2.0) and not self._mesh.reconnecting:
                     break
         if outcome.interrupted:
             raise TaskInterruptedError(f"The notebook was interrupted on node {outcome.node}")

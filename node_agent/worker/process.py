@@ -33,9 +33,11 @@ from computemesh.node_agent.worker.config import (
     WorkerConfig,
     WorkerExit,
 )
+from computemesh.node_agent.worker.env_vars import EnvVarsPlugin
 from computemesh.node_agent.worker.preemption import flush_messages, pause_and_requeue, resume_worker
 from computemesh.node_agent.worker.quorum import ComparisonPlugin, DigestPlugin
 from computemesh.node_agent.worker.reconnect import DetachedTasks, has_scheduler_exited
+from computemesh.node_agent.worker.results import ResultPiecesPlugin
 from computemesh.node_agent.worker.task_logs import TaskLogPlugin
 from computemesh.node_agent.worker.workspace import WorkspacePlugin
 from computemesh.protocol import worker as messages
@@ -152,7 +154,15 @@ class _WorkerProcess:
             security=self._security,
             dashboard=False,
             death_timeout=connect_timeout,
-            plugins=(self._executor, self._task_logs, self._workspace, DigestPlugin(), ComparisonPlugin()),
+            plugins=(
+                self._executor,
+                self._task_logs,
+                self._workspace,
+                DigestPlugin(),
+                ComparisonPlugin(),
+                ResultPiecesPlugin(),
+                EnvVarsPlugin(),
+            ),
         )
         dask_compat.disable_http_server(worker)
         # The scheduler must see all of the node's slots as threads, so the limit applies only after registering.

@@ -153,6 +153,16 @@ class SchedulerAdapter:
         """Replace the handler of `Client.rebalance`."""
         self.patches.patch_handler(self.scheduler.handlers, "rebalance", rebalance)
 
+    def override_gather(
+        self, gather: Callable[[Scheduler, Comm, Collection[Key], list[str] | None], Awaitable[object]]
+    ) -> None:
+        """Replace the handler of `Client.gather`. `Scheduler.gather` remains Dask's implementation."""
+
+        async def handle(comm: Comm, keys: Collection[Key], serializers: list[str] | None = None) -> object:
+            return await gather(self.scheduler, comm, keys, serializers)
+
+        self.patches.patch_handler(self.scheduler.handlers, "gather", handle)
+
     def override_restart(
         self, restart_workers: Callable[..., Awaitable[object]], identity: Callable[[int], object]
     ) -> None:

@@ -28,8 +28,11 @@ from computemesh.runtime.cluster import add_package_directory
 from computemesh.scheduler_plugin.compat.versions import ignore_python_patch_version
 from computemesh.scheduler_plugin.diagnostics.dashboard import DaskDashboardServer
 from computemesh.scheduler_plugin.plugin import MeshPlugin
+from computemesh.scheduler_plugin.server.clients import ClientConnections
 from computemesh.scheduler_plugin.server.driver_connection import LOG_FORMAT, DriverLink
+from computemesh.scheduler_plugin.server.env_vars import ClusterEnvVars
 from computemesh.scheduler_plugin.server.garbage_collection import collect_when_idle
+from computemesh.scheduler_plugin.server.gather import gather
 from computemesh.scheduler_plugin.server.routed_connections import accept_routed_connections
 from computemesh.scheduler_plugin.server.workspace_relay import WorkspaceRelay, is_workspace_connection
 from computemesh.scheduler_plugin.workers.reconnect import ReconnectHandler
@@ -123,6 +126,9 @@ async def serve(
     async with scheduler:
         await scheduler.register_scheduler_plugin(plugin, idempotent=True)
         ReconnectHandler(plugin.adapter, plugin.lifecycle.reattachment.can_reattach_any)  # registers itself
+        ClientConnections(plugin.adapter, config.get_seconds("clusters.client-grace-period"))
+        ClusterEnvVars(plugin.adapter)
+        plugin.adapter.override_gather(gather)
         link.attach(plugin)
         stop_accepting = accept_routed_connections(connections_socket, scheduler.accept)
         jobs = (link.run(), scheduler.finished(), _wait_for_signal(), collect_when_idle())  # type: ignore[no-untyped-call]

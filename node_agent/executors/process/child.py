@@ -33,7 +33,7 @@ from computemesh.node_agent.executors.process.channel import (
 from computemesh.node_agent.executors.process.output import LogForwarder
 from computemesh.node_agent.executors.process.preload import select_deferred
 from computemesh.node_agent.platforms.processes import get_peak_memory, reset_peak_memory
-from computemesh.runtime import cluster
+from computemesh.runtime import cluster, env_vars
 from computemesh.runtime.module_tracker import ModuleTracker
 from computemesh.utils.directories import measure_size
 from computemesh.utils.time import install_steady_clock
@@ -186,7 +186,9 @@ def _install_client() -> None:
             if not clients or clients[0].status != "running":
                 if (security := cluster.get_task_security()) is None:
                     raise ValueError("No global client found, and this worker is not part of a mesh.")
-                clients[:] = [Client(security.scheduler_address, security=security, name="worker-task")]
+                # As in a worker's thread, results do not pass through the scheduler.
+                address = security.scheduler_address
+                clients[:] = [Client(address, security=security, name="worker-task", direct_to_workers=True)]
             return clients[0]
 
     patch_task_process(connect, cluster.secede_task)
@@ -251,6 +253,7 @@ def serve(channel: ByteStream, translate_path: Callable[[str], str] = str, scrat
         computemesh.runtime.output.install(emit)
         logs.reset()
         header, cpu_start = json.loads(bytes(task[0])), _cpu_time()
+        env_vars.apply(header.get("env", {}))
         modules.start_task([translate_path(entry) for entry in header["path"]])
         kind, parts = _run_interruptibly(task[1:])
         for stream in (sys.stdout, sys.stderr):

@@ -77,6 +77,7 @@ from computemesh.protocol.dask_extensions import (
     PROCESS_STARTED_OP,
 )
 from computemesh.protocol.worker import TaskProcessRef
+from computemesh.runtime import env_vars
 from computemesh.runtime.output import TASK_LOG_TOPIC
 from computemesh.sandbox.confinement import Confinement
 from computemesh.utils.time import steady_time
@@ -379,7 +380,8 @@ class ProcessExecutor(Executor):
             try:
                 # Send sys.path with every task, because uploads and environments extend it.
                 path = translate_sys_path(sys.path, self.worker.local_directory) if attempt.migratable else sys.path
-                header = json.dumps({"path": path, "reusable": attempt.shares_process}).encode()
+                settings = {"path": path, "reusable": attempt.shares_process, "env": env_vars.get_applied()}
+                header = json.dumps(settings).encode()
                 parts = (
                     [header, *pack((run_task, (run_spec, data, clock_offset)))] if not attempt.adopted_process else []
                 )

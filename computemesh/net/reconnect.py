@@ -1,0 +1,152 @@
+"""The client's end of resumable connections. See `computemesh.net.resumable`."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import ssl
+import time
+import uuid
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+from typing import Any
+
+from distributed.comm import Comm
+
+from computemesh.net.resumable import RESET_GRACE_PERIOD, ResumableComm
+from computemesh.protocol.dask_extensions import RESUME_OP
+
+logger = logging.getLogger(__name__)
+
+ATTEMPT_TIMEOUT = 10.0  # seconds
+RETRY_INTERVAL = 0.5  # seconds
+RESUBMIT = "Submit the tasks again."
+
+Connect = Callable[[], Awaitable[Comm]]
+"""Opens a TLS connection to the scheduler, without Dask's handshake."""
+
+
+@dataclass
+class ReconnectState:
+    """The state that all clients of one cluster in this process share."""
+
+    explain_stop: Callable[[], str] = str
+    """Asks the driver why the scheduler will not return. The result is empty if it may return. This can block."""
+    interrupted: set[ResumableComm] = field(default_factory=set)
+    """The connections that are waiting for a transport."""
+
+
+class _ClientComm(ResumableComm):
+    def __init__(self, address: str, deserialize: bool) -> None:
+        super().__init__("tls://unconnected:0", address, deserialize)
+        self.id = uuid.uuid4().hex
+        self.attempts = 0
+        self.scheduler_id = ""
+        """Empty until the scheduler has accepted the connection."""
+        self.dialing: asyncio.Task[None] | None = None
+
+    @property
+    def same_host(self) -> bool:
+        # This only decides about compression. A connection that is opened while offline has no local address.
+        return False
+
+    def on_ended(self) -> None:
+        if self.dialing is not None and self.dialing is not asyncio.current_task(self.dialing.get_loop()):
+            self.dialing.cancel()
+
+
+class Reconnector:
+    """Opens the connections of one Dask client to its scheduler, and replaces their transports."""
+
+    def __init__(self, state: ReconnectState) -> None:
+        self._state = state
+        self._tasks: dict[_ClientComm, asyncio.Task[None]] = {}
+        self._grace_period = 0.0  # The scheduler reports it.
+        self._retrying = asyncio.Lock()
+
+    async def open(self, address: str, deserialize: bool, connect: Connect) -> Comm:
+        """Return a new connection. Only the first one fails if the scheduler is unreachable. Later ones wait."""
+        comm, accepted = _ClientComm(address, deserialize), None
+        if all(other.closed() for other in self._tasks):
+            accepted = transport, response = await self._request(comm, connect)
+            if response is None:  # The scheduler runs a version of ComputeMesh without resumable connections.
+                transport.abort()
+                return await connect()
+        self._tasks[comm] = asyncio.create_task(self._maintain(comm, connect, accepted))
+        return comm
+
+    async def _request(self, comm: _ClientComm, connect: Connect) -> tuple[Comm, Any]:
+        """Connect a transport, and ask the scheduler to use it for `comm`."""
+        comm.attempts += 1
+        request = {"id": comm.id, "attempt": comm.attempts, "received": comm.received, "scheduler": comm.scheduler_id}
+        transport = await connect()
+        try:
+            await transport.read()  # This verifies the peer. Its handshake options do not apply to serialized frames.
+            await transport.write(transport.handshake_info())
+            await transport.write({"op": RESUME_OP, **request})
+            return transport, await transport.read()
+        except BaseException:
+            transport.abort()
+            raise
+
+    async def _maintain(self, comm: _ClientComm, connect: Connect, accepted: tuple[Comm, Any] | None) -> None:
+        try:
+            while not comm.closed() and (accepted := accepted or await self._dial(comm, connect)):
+                (transport, response), accepted = accepted, None
+                self._state.interrupted.discard(comm)
+                if response["error"]:
+                    transport.abort()
+                    comm.abort(f"{response['error']} {RESUBMIT}")
+                    return
+                comm.scheduler_id, self._grace_period = response["scheduler"], response["grace_period"]
+                await comm.serve(transport, response["received"])
+                if not comm.closed():
+                    logger.info("Lost a connection to the scheduler at %s. Reconnecting.", comm.peer_address)
+                    self._state.interrupted.add(comm)
+        finally:
+            if accepted is not None:
+                accepted[0].abort()
+            comm.abort()
+            self._state.interrupted.discard(comm)
+            del self._tasks[comm]
+
+    async def _dial(self, comm: _ClientComm, connect: Connect) -> tuple[Comm, Any] | None:
+        """Repeat `_request` until the scheduler responds. Return None after giving up."""
+        start, only_refused = time.monotonic(), bool(comm.scheduler_id) and comm.was_responsive
+        comm.dialing = asyncio.current_task()
+        try:
+            while True:
+                try:
+                    async with asyncio.timeout(ATTEMPT_TIMEOUT):
+                        return await self._request(comm, connect)
+                except OSError as error:
+                    only_refused = only_refused and _is_refusal(error)
+                self._state.interrupted.add(comm)
+                # The connections take turns, so that their number does not multiply the requests to the driver.
+                async with self._retrying:
+                    stop_reason = await asyncio.to_thread(self._state.explain_stop)
+                    if reason := stop_reason or self._explain_timeout(time.monotonic() - start, only_refused):
+                        for other in self._state.interrupted & self._tasks.keys():
+                            other.abort(f"{reason} {RESUBMIT}")
+                        return None
+                    await asyncio.sleep(RETRY_INTERVAL / len(self._tasks))
+        finally:
+            comm.dialing = None
+
+    def _explain_timeout(self, elapsed: float, only_refused: bool) -> str:
+        if only_refused and elapsed > RESET_GRACE_PERIOD:
+            return "The scheduler has exited, and was not restarted."
+        if elapsed > self._grace_period:
+            return (
+                f"The scheduler was unreachable for more than {self._grace_period:g} s (clusters.client-grace-period)."
+            )
+        return ""
+
+
+def _is_refusal(error: BaseException) -> bool:
+    """Return whether a host has rejected or closed a new connection, as opposed to being unreachable."""
+    while error.__cause__ is not None:
+        error = error.__cause__
+    if isinstance(error, ConnectionRefusedError | ConnectionResetError | BrokenPipeError | ssl.SSLEOFError):
+        return True
+    return getattr(error, "real_error", error) is None  # Tornado's error for the end of a stream.
