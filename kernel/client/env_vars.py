@@ -33,8 +33,8 @@ def set_env_vars(variables: Mapping[str, str | None] | Iterable[str] | str) -> N
 
     Notes
     -----
-    The setting ``notebook.env-vars`` forwards variables without a call. The administrator of a node that runs your tasks
-    can read the values. A value that a task prints appears in the task's log.
+    The setting ``notebook.env-vars`` forwards variables without a call. The administrator of a node that runs your
+    tasks can read the values. A value that a task prints appears in the task's log.
 
     Examples
     --------

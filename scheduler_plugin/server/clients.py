@@ -120,7 +120,7 @@ class ClientConnections(SchedulerPlugin):
 
         async def start() -> None:
             with suppress(OSError):
-                await self._scheduler.listener.on_connection(connection)
+                await self._scheduler.listeners[0].on_connection(connection)
                 self._scheduler.handle_comm(connection)
 
         connection = self._comms[connection_id] = _SchedulerComm(transport, forget)
