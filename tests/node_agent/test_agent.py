@@ -289,9 +289,7 @@ def _cpu_quota(agent: int, worker: int) -> float:
 @pytest.mark.parametrize("method", [pytest.param("quota", marks=pytest.mark.netns), "duty-cycle"])
 @pytest.mark.e2e
 async def test_cpu_limit(mesh: Mesh, method: str) -> None:
-    if method == "quota" and not probe_mechanism(CgroupLimits(True, 0.4, 1 << 30, 100)).name.startswith(
-        "a control group"
-    ):
+    if method == "quota" and not probe_mechanism(CgroupLimits(True, 0.4, 1 << 30, 100)).name.startswith("cgroup"):
         pytest.skip("this user cannot create a cgroup")
     setup = WITHOUT_CGROUP if method == "duty-cycle" else ""
     cores = psutil.cpu_count() or 1

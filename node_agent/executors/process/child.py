@@ -271,6 +271,7 @@ def serve(channel: ByteStream, translate_path: Callable[[str], str] = str, scrat
             reusable = False
         stats = {
             "cpu": _cpu_time() - cpu_start,
+            "process_cpu": _cpu_time(),
             "peak_memory": resources.peak_memory,
             "reusable": reusable,
             "preload": select_deferred(modules.finish_task()),

@@ -514,7 +514,9 @@ class ProcessExecutor(Executor):
                 return NotOnNode(), None
             return Died(process.exit_code), None
         stats = json.loads(bytes(frame.parts[0]))
-        self._record_usage(attempt, stats["cpu"], stats["peak_memory"], dispatched_at)
+        # A restore resets the process's CPU clock, so the reading from the start of the task no longer applies.
+        cpu = stats["process_cpu" if attempt.adopted_process else "cpu"]
+        self._record_usage(attempt, cpu, stats["peak_memory"], dispatched_at)
         attempt.reusable = stats["reusable"]
         if stats["preload"]:
             self.pool.preload(stats["preload"])
@@ -522,7 +524,6 @@ class ProcessExecutor(Executor):
 
     def _record_usage(self, attempt: TaskAttempt, cpu: float, peak: int, dispatched_at: float) -> None:
         runtime, dispatch_time = time.monotonic() - attempt.start_time, dispatched_at - attempt.start_time
-        # A migration resets the process's CPU clock, which can make `cpu` negative.
         cpu, peak = max(0.0, cpu), max(peak, attempt.peak_memory)
         self.usage.add(ProcessUsage(attempt.key, attempt.run_id, cpu, peak, runtime, dispatch_time))
 

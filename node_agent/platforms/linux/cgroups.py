@@ -189,7 +189,7 @@ def create_cgroup(
         if group is not None:
             mode = "reduced weight" if limits.dedicated else "idle priority"
             mode = mode if limits.lower_priority else priority
-            return group, PriorityMechanism(f"a control group (version {version}, {mode})", "; ".join(problems))
+            return group, PriorityMechanism(f"cgroup v{version}, {mode}")
     return None, PriorityMechanism(f"{priority} per process", "; ".join(problems) or "no writable cgroup")
 
 

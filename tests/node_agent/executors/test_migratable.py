@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import ctypes
+import json
 import os
 import signal
 import time
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
+from unittest.mock import Mock
 
 import dask
 import numpy as np
@@ -24,6 +26,7 @@ from computemesh.node_agent.executors.process.channel import (
     read_frame,
     write_frame,
 )
+from computemesh.node_agent.executors.process.executor import ProcessExecutor, TaskAttempt
 from computemesh.node_agent.executors.process.migratable import MigratableProcessClient, ProcessUnavailableError
 from computemesh.node_agent.executors.process.plugin import ProcessExecutorPlugin
 from computemesh.protocol.dask_extensions import ADOPT_ANNOTATION, PROCESS_STARTED_OP
@@ -175,6 +178,16 @@ async def test_adoption_loses_no_output(cluster: MigratableCluster, tmp_path_fac
             offset = message["position"][1]
             unique.append(message["number"])
     assert unique == list(range(40)), "offsets must identify duplicates"
+
+
+@pytest.mark.parametrize(("adopted", "cpu"), [(False, 0.1), (True, 2.5)])
+def test_restored_process_reports_own_cpu_clock(adopted: bool, cpu: float) -> None:
+    stats = {"cpu": 0.1, "process_cpu": 2.5, "peak_memory": 1, "reusable": False, "preload_deferred": False}
+    process, executor, attempt = Mock(), Mock(), TaskAttempt("a", None)
+    process.read.return_value = Mock(kind=FrameKind.INTERRUPTED, parts=[json.dumps(stats).encode(), b""])
+    attempt.adopted_process = "m-1" * adopted
+    ProcessExecutor._read_frames(executor, attempt, process, 0.0)
+    executor._record_usage.assert_called_once_with(attempt, cpu, 1, 0.0)
 
 
 def test_channel_resumes_mid_frame(tmp_path: Path) -> None:

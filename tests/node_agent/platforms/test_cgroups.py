@@ -62,7 +62,7 @@ def test_v2_idle_priority_and_limits(tmp_path: Path) -> None:
         "io.weight": "default 1",
         "pids.max": "100",
     }
-    assert mechanism == PriorityMechanism("a control group (version 2, idle priority)")
+    assert mechanism == PriorityMechanism("cgroup v2, idle priority")
     assert not group.has_quota
 
 
@@ -137,7 +137,7 @@ def test_v1_hierarchies(tmp_path: Path) -> None:
     assert (cpu / "cpu.cfs_quota_us").read_text() == "25000"
     assert (directories["memory"] / "computemesh-1" / "memory.soft_limit_in_bytes").read_text() == str(1 << 30)
     assert (directories["pids"] / "computemesh-1" / "pids.max").read_text() == "100"
-    assert mechanism.name == "a control group (version 1, idle priority)"
+    assert mechanism.name == "cgroup v1, idle priority"
     group.add(os.getpid())
     assert (cpu / "cgroup.procs").read_text()
 
