@@ -21,8 +21,8 @@ STAGES = {
 }  # fmt: skip
 """The dependencies of each stage."""
 JOBS = {
-    "1": ("sales = dd.read_csv('sales/*.csv')", tuple(STAGES)[:-1]),
-    "2": ("%%mesh for rate in rates", ("train_model",)),
+    "1": ("sales.ipynb, cell 4", tuple(STAGES)[:-1]),
+    "2": ("training.ipynb, cell 12", ("train_model",)),
 }
 """Title and stages, by job ID."""
 USERS = ("anna", "bela", "chris")
@@ -94,12 +94,22 @@ class SimulatedCluster:
                 return {"tasks": rows[:MAX_ROWS], "omitted": max(0, len(rows) - MAX_ROWS)}
             case "failures":
                 return {"failures": sorted(self._failures, key=lambda failure: float(failure["time"]))}
+            case "failure-groups":
+                return {"groups": [self._group(start) for start in range(0, len(self._failures), 5)], "omitted": 0}
             case "stage":
                 rows = [self._running(task) for task in self._tasks if argument.endswith(f" {task['name']}")]
                 return {"tasks": [{**task, "state": "running"} for task in rows[:100]], "omitted": 12_400}
             case "task-details":
                 return self._task(argument)
         raise RequestRejectedError(f"The request {method!r} is not simulated.", 404)
+
+    def _group(self, start: int) -> dict[str, Any]:
+        attempts = self._failures[start : start + 5]
+        return {
+            "job": "1", "location": "Cell 3, line 2, in clean", "source": "return frame.dropna()", "count": 120,
+            "nodes": [attempt["node"] for attempt in attempts], "node_count": 41, "seconds": 900.0,
+            "attempts": attempts,
+        }  # fmt: skip
 
     def _running(self, task: dict[str, Any]) -> dict[str, Any]:
         return {**task, "seconds": round(time.time() - task["start_time"], 1)}
@@ -111,7 +121,7 @@ class SimulatedCluster:
             tasks.update(stage["tasks"])
         return {
             "id": number, "start_time": self._start - 900, "expires": None, "tasks": dict(tasks),
-            "stages": stages, "omitted": 0,
+            "stages": stages, "omitted": 0, "seconds": round(time.time() - self._start + 900),
         }  # fmt: skip
 
     def _stage(self, name: str) -> dict[str, Any]:

@@ -515,7 +515,7 @@ properties:
             description: Whether `Client()` and `get_client()` use the mesh while the IPython extension is loaded.
             type: boolean
           progress-after:
-            description: Delay before a running cell shows its progress. -1 disables the progress display.
+            description: Delay before a `%%mesh` cell, or a cell that waits for Dask, shows its progress. -1 disables the display.
             type: [string, number]
             format: duration
             minimum: -1

@@ -26,7 +26,7 @@ from computemesh.runtime import output
 from computemesh.scheduler_plugin.compat.adapter import SchedulerAdapter, SchedulerListeners
 from computemesh.scheduler_plugin.compat.signatures import check_compatibility
 from computemesh.scheduler_plugin.diagnostics.job_audit import JobAudit
-from computemesh.scheduler_plugin.diagnostics.job_progress import JobTracker
+from computemesh.scheduler_plugin.diagnostics.job_progress import WAITING_STATES, JobTracker
 from computemesh.scheduler_plugin.hooks import Hook
 from computemesh.scheduler_plugin.placement.speed_model import MIN_OBSERVED_RUNTIME, SpeedModel
 from computemesh.scheduler_plugin.subsystems import (
@@ -272,6 +272,8 @@ class MeshPlugin(SchedulerPlugin):
                 placement.observer.record_placement(key)
         elif start == "processing":
             self._on_processing_ended(key, finish, details)
+        elif finish == "released" and start in WAITING_STATES:
+            self.jobs.record_end(key)
         if placement.constraints.by_key and key in placement.constraints.by_key:
             if start == "processing" and finish == "memory":
                 recovery.history.record_success(key, details)
@@ -295,6 +297,7 @@ class MeshPlugin(SchedulerPlugin):
         placement, recovery, drainer = self.placement, self.recovery, self.lifecycle.drainer
         if recovery.duplicates.by_key:
             recovery.duplicates.cancel_duplicates(key)
+        runtime = None
         if finish != "memory":
             recovery.history.record_cancellation(key)
             if finish == "released" and placement.shuffle is not None:
@@ -306,6 +309,7 @@ class MeshPlugin(SchedulerPlugin):
                 recovery.history.record_success(key, details)
             if runtime >= recovery.replicator.config.min_runtime:
                 recovery.replicator.on_task_finished(key, runtime)
+        self.jobs.record_end(key, runtime)
         if drainer.active_drains:
             drainer.notify()
         if placement.constraints.waiting or drainer.pending_moves:

@@ -143,7 +143,7 @@ class RecoverySubsystem:
         scheduler, constraints, policy = adapter.scheduler, placement.constraints, placement.policy
         self._scheduler, self._constraints = scheduler, constraints
         self.history = AttemptHistory(scheduler, registry, placement.history, jobs.get_stage_id)
-        self.failures = FailureLog(scheduler, placement.history.get_time, report, self.history)
+        self.failures = FailureLog(scheduler, placement.history.get_time, report, self.history, jobs)
         self.attribution = FailureAttribution(adapter, registry, self.failures, placement.queue, report)
         self.duplicates = DuplicateAttempts(
             scheduler, registry, constraints, policy, self.history, placement.stealing, placement.fill_slots_soon
@@ -166,6 +166,7 @@ class RecoverySubsystem:
         adapter.on_close(self.duplicates.cancel_all)
         # The thief could be a worker that already runs a duplicate.
         placement.stealing.vetoes.append(self.duplicates.has_duplicates)
+        self.duplicates.promoted.connect(placement.observer.record_placement)
         placement.observer.runtime_observed.connect(self.speculation.record_runtime)
         self.failures.task_retried.connect(self.checkpoints.record_interruption)
 
@@ -332,9 +333,7 @@ class DiagnosticsSubsystem:
         self.running = RunningTasks(
             scheduler, registry, lifecycle.migration, recovery.speculation, self.queries.signal_tasks
         )
-        self.progress = JobProgressReporter(
-            scheduler, jobs, attempts, placements, duplicates, recovery.speculation.get_runtimes
-        )
+        self.progress = JobProgressReporter(scheduler, jobs, attempts, placements, duplicates)
         self.logs = TaskLogFetcher(scheduler, duplicates)
         self.details = TaskDetails(
             scheduler,
@@ -348,5 +347,6 @@ class DiagnosticsSubsystem:
             self.logs,
         )
 
+        adapter.add_handlers({"mesh_progress": self.progress.report_to_client})
         failures.attempt_erred.connect(self.logs.prefetch)
         self.queries.before_signal.connect(lifecycle.migration.cancel)

@@ -18,7 +18,7 @@ from computemesh.models.node import HarvestState, Health
 from computemesh.protocol.base import Message
 from computemesh.security.certificates import Role
 
-FEED_VERSION = 4
+FEED_VERSION = 5
 """Increment this when an older client could misread a message."""
 
 
@@ -44,6 +44,8 @@ class NodeRow(Struct, frozen=True):
     """Load of the busiest GPU, in percent."""
     tasks: int | None = None
     """Number of running tasks, or None if no scheduler responds."""
+    ram_free: int | None = None
+    """Free memory of the whole machine, in bytes."""
 
 
 if TYPE_CHECKING:

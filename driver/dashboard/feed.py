@@ -35,6 +35,8 @@ TOPIC_POLL_INTERVAL = 1.0
 EMPTY_ROW = NodeRow("")
 MIN_LOAD_CHANGE = 3
 """Percentage points by which a load must change to be sent again. Smaller changes are noise."""
+MIN_MEMORY_CHANGE = 0.03
+"""The fraction by which the free memory must change to be sent again."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,6 +55,11 @@ class TaskCounts:
 def smooth_load(load: float, previous: int | None) -> int:
     """Return the rounded load, or the previous value if the change is insignificant."""
     return round(load) if previous is None or abs(load - previous) >= MIN_LOAD_CHANGE else previous
+
+
+def smooth_memory(size: int, previous: int | None) -> int:
+    """Return `size`, or the previous value if the change is insignificant."""
+    return size if previous is None or abs(size - previous) >= MIN_MEMORY_CHANGE * previous else previous
 
 
 def build_row(node: Node, limits: EligibilityLimits, running: int | None, previous: NodeRow = EMPTY_ROW) -> NodeRow:
@@ -75,6 +82,7 @@ def build_row(node: Node, limits: EligibilityLimits, running: int | None, previo
         load=None if sample is None else smooth_load(sample.cpu, previous.load),
         gpu_load=smooth_load(max(gpu_loads), previous.gpu_load) if gpu_loads else None,
         tasks=running if alive else None,
+        ram_free=None if sample is None else smooth_memory(sample.ram_free, previous.ram_free),
     )
 
 

@@ -75,6 +75,7 @@ class Job(Struct):
     tasks: StateCounts
     stages: Rows[Stage]
     omitted: Count
+    seconds: Number = 0.0
 
 
 class Jobs(Struct):
@@ -138,6 +139,33 @@ class Failures(Struct):
     """The response to ``failures``."""
 
     failures: list[Failure]
+
+
+class GroupedFailure(Failure):
+    """A failed attempt with the text of its exception, if it raised one."""
+
+    message: str = ""
+
+
+class FailureGroup(Struct):
+    """Failed attempts with the same job, task name, cause and origin."""
+
+    job: str
+    location: str
+    source: str
+    count: Count
+    nodes: Rows[str]
+    node_count: Count
+    seconds: Number
+    attempts: Annotated[list[GroupedFailure], Meta(min_length=1, max_length=MAX_ROWS)]
+    """The most recent ones, newest first."""
+
+
+class FailureGroups(Struct):
+    """The response to ``failure-groups``."""
+
+    groups: Rows[FailureGroup]
+    omitted: Count
 
 
 class ChosenNode(Struct):

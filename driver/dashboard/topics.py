@@ -75,7 +75,7 @@ class TopicBuilder:
             case "running":
                 return await self.workload.list_running(user)
             case "failures":
-                return {"failures": await self.workload.list_failures(user)}
+                return await self.workload.list_failure_groups(user)
             case "savings":
                 return await self._get_savings(SAVINGS_MAX_AGE)
             case "savings-total":

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from itertools import chain, islice, zip_longest
 from operator import itemgetter
 from typing import Any, TypeVar
@@ -13,7 +13,15 @@ from computemesh.driver.clusters.cluster import Cluster
 from computemesh.driver.clusters.service import ClusterService
 from computemesh.driver.dashboard.feed import TaskCounts
 from computemesh.driver.dashboard.queries import Query, ResponseCache
-from computemesh.driver.dashboard.responses import MAX_ROWS, Failures, Jobs, RunningTasks, TaskTotals, stamp
+from computemesh.driver.dashboard.responses import (
+    MAX_ROWS,
+    FailureGroups,
+    Failures,
+    Jobs,
+    RunningTasks,
+    TaskTotals,
+    stamp,
+)
 from computemesh.driver.nodes.processes import ProcessService, with_resource_usage
 from computemesh.models.clusters import ClusterInfo
 from computemesh.protocol.agent import ProcessInfo
@@ -21,6 +29,7 @@ from computemesh.protocol.agent import ProcessInfo
 T = TypeVar("T")
 
 MAX_JOBS = 50
+MAX_FAILURE_GROUPS = 50
 MAX_FAILED_NODES = 10
 MAX_TEXT_LENGTH = 500
 
@@ -48,19 +57,32 @@ class Workload:
     async def list_jobs(self, user: str | None) -> dict[str, Any]:
         """Return the unfinished jobs and then the finished ones, each newest first."""
         clusters = self._clusters.list(user)
-        responses, all_titles = await asyncio.gather(
-            self._cache.collect(clusters, Query("stages", Jobs)),
-            self._cache.collect(clusters, Query("titles", dict[str, str])),
+        responses, get_title = await asyncio.gather(
+            self._cache.collect(clusters, Query("stages", Jobs)), self._fetch_titles(clusters)
         )
-        titles = {cluster.id: by_job for cluster, by_job in all_titles}
         jobs = take_evenly(([(cluster, job) for job in response.jobs] for cluster, response in responses), MAX_JOBS)
         jobs.sort(key=lambda pair: (pair[1].tasks.running + pair[1].tasks.waiting <= 0, -pair[1].start_time))
-        rows = [
-            {**stamp(cluster, job), "title": titles.get(cluster.id, {}).get(job.id, "")[:MAX_TEXT_LENGTH]}
-            for cluster, job in jobs
-        ]
+        rows = [{**stamp(cluster, job), "title": get_title(cluster, job.id)} for cluster, job in jobs]
         total = sum(len(response.jobs) + response.omitted for _, response in responses)
         return {"jobs": rows, "omitted": total - len(rows)}
+
+    async def _fetch_titles(self, clusters: Sequence[Cluster]) -> Callable[[Cluster, str], str]:
+        """Return a function that looks up the title of a job by its cluster and ID."""
+        responses = await self._cache.collect(clusters, Query("titles", dict[str, str]))
+        titles = {cluster.id: by_job for cluster, by_job in responses}
+        return lambda cluster, job: titles.get(cluster.id, {}).get(job, "")[:MAX_TEXT_LENGTH]
+
+    async def list_failure_groups(self, user: str | None) -> dict[str, Any]:
+        """Return the groups of similar failures, with the most recent failure first."""
+        clusters = self._clusters.list(user)
+        responses, get_title = await asyncio.gather(
+            self._cache.collect(clusters, Query("failure-groups", FailureGroups)), self._fetch_titles(clusters)
+        )
+        by_cluster = ([(cluster, group) for group in response.groups] for cluster, response in responses)
+        groups = sorted(take_evenly(by_cluster, MAX_FAILURE_GROUPS), key=lambda pair: -pair[1].attempts[0].time)
+        rows = [{**stamp(cluster, group), "title": get_title(cluster, group.job)} for cluster, group in groups]
+        total = sum(len(response.groups) + response.omitted for _, response in responses)
+        return {"groups": rows, "omitted": total - len(rows)}
 
     async def list_running(self, user: str | None, node: str = "") -> dict[str, Any]:
         """Return the running tasks of one node or all nodes, longest runtime first."""

@@ -27,7 +27,7 @@ WATCH_DURATION = 6.0
 """Seconds for which an agent sends process lists after a request."""
 COMMAND_TIMEOUT, RESEND_INTERVAL = 10.0, 2.0
 UNKNOWN_USAGE: Mapping[str, float | None] = {"cpu": None, "memory": None, "duty_cycle": 1.0}
-"""Usage of a task that runs in a worker thread, or whose process has not been reported yet."""
+"""Usage of a task whose process has not been reported yet."""
 
 
 class ProcessService:
@@ -114,14 +114,25 @@ def sum_usage_by_task(processes: Iterable[ProcessInfo]) -> dict[TaskId, dict[str
 def with_resource_usage(
     tasks: Iterable[Mapping[str, Any]], get_processes: Callable[[str], Sequence[ProcessInfo]]
 ) -> list[dict[str, Any]]:
-    """Add resource usage to rows of running tasks. Each node is queried at most once."""
-    usage: dict[str, dict[TaskId, dict[str, float]]] = {}
+    """Add resource usage to rows of running tasks. Each node is queried at most once.
+
+    A task in a worker thread cannot be measured separately, so it gets the usage of its worker's process.
+    """
+    usage: dict[str, tuple[dict[TaskId, dict[str, float]], dict[str, dict[str, float]]]] = {}
     rows = []
     for task in tasks:
-        node = task["node"]
-        if task["isolated"] and node not in usage:  # "isolated": the task has its own process
-            usage[node] = sum_usage_by_task(get_processes(node))
-        rows.append({**task, **usage.get(node, {}).get((task["cluster"], task["key"]), UNKNOWN_USAGE)})
+        if task["node"] not in usage:
+            processes = get_processes(task["node"])
+            workers = {
+                process.cluster: {"cpu": process.cpu, "memory": process.memory, "duty_cycle": 1.0}
+                for process in processes
+                if process.role == "worker"
+            }
+            usage[task["node"]] = sum_usage_by_task(processes), workers
+        by_task, by_cluster = usage[task["node"]]
+        # "isolated": the task has its own process
+        found = by_task.get((task["cluster"], task["key"])) if task["isolated"] else by_cluster.get(task["cluster"])
+        rows.append({**task, **(found or UNKNOWN_USAGE)})
     return rows
 
 

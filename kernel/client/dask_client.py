@@ -1,4 +1,4 @@
-"""The Dask client that mesh connections use, and the job labels that it sends with graphs."""
+"""The Dask client that mesh connections use."""
 
 from __future__ import annotations
 
@@ -6,9 +6,8 @@ import asyncio
 import threading
 import time
 import warnings
-from collections.abc import Callable, Collection, Iterator
-from contextlib import contextmanager, suppress
-from contextvars import ContextVar
+from collections.abc import Callable, Collection
+from contextlib import suppress
 from typing import Any
 
 from distributed import Client
@@ -18,11 +17,10 @@ from distributed.protocol.serialize import ToPickle
 from computemesh.exceptions import ClusterStartError, RequestRejectedError, TaskInterruptedError
 from computemesh.kernel.client import dask_compat
 from computemesh.kernel.client.dashboard import client_html, dashboard_url
-from computemesh.kernel.client.env_forwarding import redact
+from computemesh.kernel.client.job_labels import DefinitionReporter, current_job_label
 from computemesh.kernel.client.session import ClusterSession
-from computemesh.kernel.remote.context import get_shell
+from computemesh.kernel.display.cell_progress import watch_client
 from computemesh.kernel.serialization.modules import wrap_graph
-from computemesh.models.jobs import CELL_FILENAME_PREFIX
 from computemesh.protocol.dask_extensions import SET_ENV_VARS_OP
 from computemesh.runtime.env_vars import EnvVars
 from computemesh.security.dask_tls import ClusterSecurity
@@ -34,38 +32,6 @@ SCHEDULER_TIMEOUT = 10.0
 """Minimum seconds to wait for a scheduler that the driver reports as running."""
 STOP_POLL_INTERVAL = 1.0
 """Seconds between checks whether the cluster of a disconnected client was stopped."""
-MAX_TITLE_LENGTH = 120
-
-JobLabel = tuple[SourceCode, ...]
-"""A job's ID and dashboard title, encoded as the source code that Dask sends with a graph. Empty outside notebooks."""
-
-_job_label: ContextVar[JobLabel | None] = ContextVar("job_label", default=None)
-
-
-def current_job_label() -> JobLabel:
-    """Return the label set by `use_job_label`, or else the number and first line of the running cell."""
-    if (label := _job_label.get()) is not None:
-        return label
-    shell = get_shell()
-    # IPython stores the source of the running cell here. Dask reads the same attribute.
-    text = str(getattr(getattr(shell, "history_manager", None), "_i00", ""))
-    title = redact(text).lstrip()[:MAX_TITLE_LENGTH].partition("\n")[0].rstrip()
-    return make_job_label(shell.execution_count, title) if shell and title else ()
-
-
-def make_job_label(cell_id: object, title: str) -> JobLabel:
-    """Create a label from a cell's execution count or the ID of a notebook run."""
-    return (SourceCode(title[:MAX_TITLE_LENGTH], 0, 0, f"{CELL_FILENAME_PREFIX}{cell_id}"),)
-
-
-@contextmanager
-def use_job_label(label: JobLabel) -> Iterator[None]:
-    """Label the graphs submitted in this block. A background thread needs this while other cells run."""
-    token = _job_label.set(label)
-    try:
-        yield
-    finally:
-        _job_label.reset(token)
 
 
 class MeshClient(Client):
@@ -84,6 +50,7 @@ class MeshClient(Client):
         self._session = session
         self._stop_reason = ""
         self._sent_env_vars: dict[str, str | None] = {}
+        self._definitions = DefinitionReporter()
         super().__init__(*args, **kwargs)  # type: ignore[no-untyped-call]
         # The first connection should fail fast, but a restarting scheduler needs more time.
         dask_compat.set_reconnect_timeout(self, RECONNECT_TIMEOUT)
@@ -172,12 +139,13 @@ class MeshClient(Client):
             self.send_env_vars()
         return super()._graph_to_futures(wrap_graph(expr), *args, **kwargs)  # type: ignore[no-untyped-call]
 
-    @staticmethod
-    def _get_computation_code(stacklevel: int | None = None, nframes: int = 1) -> tuple[SourceCode, ...]:
+    def _get_computation_code(  # type: ignore[override]  # Dask calls this static method only on instances.
+        self, stacklevel: int | None = None, nframes: int = 1
+    ) -> tuple[SourceCode, ...]:
         """Add the job label to each graph. Dask passes `stacklevel` only for performance reports."""
         if stacklevel is not None:
             return Client._get_computation_code(stacklevel + 1, nframes)
-        return (*current_job_label(), *Client._get_computation_code(None, nframes))
+        return (*current_job_label(), *self._definitions.take_new(), *Client._get_computation_code(None, nframes))
 
     async def _reconnect(self) -> None:
         self.disconnected_at, self._sent_env_vars = time.time(), {}
@@ -202,9 +170,12 @@ def connect_to_cluster(security: ClusterSecurity, session: ClusterSession | None
     """Connect to the scheduler of a running cluster. Raise `ClusterStartError` if it does not respond."""
     address, timeout = security.scheduler_address, max(SCHEDULER_TIMEOUT, session.timeout if session else 0.0)
     try:
-        return MeshClient(address, session=session, security=security, timeout=timeout, **kwargs)
+        client = MeshClient(address, session=session, security=security, timeout=timeout, **kwargs)
     except OSError as error:
         raise ClusterStartError(
             f"The scheduler of cluster {security.cluster} at {address} did not respond within {timeout:g} s ({error}). "
             "Check whether a firewall blocks the port."
         ) from None
+    if session is not None:
+        watch_client(client)
+    return client

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import TYPE_CHECKING, Any
 
 from computemesh.net.resumable import ResumableComm
@@ -54,6 +55,19 @@ def call_scheduler(client: Client, operation: str, /, **kwargs: object) -> Any:
         return await getattr(client.scheduler, operation)(**kwargs)
 
     return client.sync(call)
+
+
+def poll_scheduler(client: Client, operation: str, timeout: float, /, **kwargs: object) -> object:
+    """Like `call_scheduler`, but from any thread and without `Client.sync`. `timeout` is in seconds."""
+
+    async def call() -> object:
+        return await getattr(client.scheduler, operation)(**kwargs)
+
+    future = asyncio.run_coroutine_threadsafe(call(), client.loop.asyncio_loop)  # type: ignore[union-attr]
+    try:
+        return future.result(timeout)
+    finally:
+        future.cancel()
 
 
 def get_scheduler_address(client: Client) -> str:

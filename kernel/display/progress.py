@@ -13,11 +13,12 @@ from html import escape
 
 MAX_BARS = 12
 RECONNECTING = "Reconnecting to the cluster. Your tasks keep running."
+MAX_NAMED_NODES = 6
 
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """The current progress of a cell's runs, or of the tasks of `mesh.map`."""
+    """The current progress of a cell's runs, or of the tasks of `mesh.map` or a Dask call."""
 
     total: int
     done: int
@@ -46,10 +47,9 @@ def format_progress_text(progress: Progress) -> str:
     if progress.failed:
         parts.append(f"{progress.failed} failed")
     if progress.running:
-        nodes = ", ".join(
-            node if count == 1 else f"{node} ×{count}"
-            for node, count in sorted(Counter(progress.running.values()).items())
-        )
+        counts = sorted(Counter(progress.running.values()).items())
+        nodes = ", ".join(node if count == 1 else f"{node} ×{count}" for node, count in counts)
+        nodes = nodes if len(counts) <= MAX_NAMED_NODES else f"{len(counts)} nodes"
         parts.append(f"running on {nodes}" if progress.total == 1 else f"{len(progress.running)} running on {nodes}")
     if progress.waiting:
         parts.append("waiting for a node" if progress.total == 1 else f"{progress.waiting} waiting")

@@ -86,7 +86,7 @@ class MeshEngineMixin:
 
         from computemesh import config
         from computemesh.kernel.client.connection import get_mesh
-        from computemesh.kernel.client.dask_client import make_job_label, use_job_label
+        from computemesh.kernel.client.job_labels import make_job_label, use_job_label
         from computemesh.kernel.display.stream import get_output_topic
         from computemesh.kernel.notebook.files import configured_files, pack_files
         from computemesh.kernel.notebook.job import NotebookJob

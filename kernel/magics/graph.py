@@ -17,8 +17,8 @@ import dask
 from dask.typing import Key
 from distributed import Client, Future
 
-from computemesh.kernel.client.dask_client import current_job_label, use_job_label
 from computemesh.kernel.client.futures import as_mesh_future
+from computemesh.kernel.client.job_labels import current_job_label, use_job_label
 from computemesh.kernel.remote.cell import CellSpec, get_outcome, load_kept_value, run_and_keep, run_cell, run_chunk
 from computemesh.kernel.remote.source import VALUE_KEY
 from computemesh.kernel.serialization.blobs import MIN_SHARED_SIZE, submit_shared

@@ -27,7 +27,7 @@ from computemesh.kernel.remote.hooks import create_cell_builtins
 from computemesh.kernel.remote.mime import WIDGET_ERROR, is_widget, safe_mime_bundle
 from computemesh.kernel.remote.sink import OutputSink
 from computemesh.kernel.remote.source import VALUE_KEY, CellSource, compile_cell
-from computemesh.kernel.remote.tracebacks import RemoteFailure, capture_failure, first_line
+from computemesh.kernel.remote.tracebacks import RemoteFailure, capture_failure, first_line, rebuild_traceback
 from computemesh.kernel.serialization.pickler import Packed, module_names, pack, unpack
 from computemesh.runtime.output import current_emitter
 from computemesh.runtime.process_state import SavedProcessState
@@ -160,11 +160,12 @@ def run_cell(
     )
     if failure is None:
         return outcome
-    outcome = replace(outcome, failure=capture_failure(failure, cell.source, node, namespace))
+    captured = capture_failure(failure, cell.source, node, namespace)
+    outcome = replace(outcome, failure=captured)
     if outcome.interrupted:
         # Return instead of raising, or Dask would retry the interrupted run.
         return outcome
-    raise CellFailedError(outcome)
+    raise CellFailedError(outcome).with_traceback(rebuild_traceback(captured.frames))
 
 
 def run_chunk(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import linecache
+import sys
 import traceback
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -16,6 +17,7 @@ CONTEXT_LINES = 2
 """Source lines on each side of the failing line."""
 MAX_FRAMES = 12
 """Longer tracebacks omit their middle frames."""
+_FRAME_STUB = compile("sys._getframe()", "", "eval")
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,6 +109,16 @@ def _extract_frames(tb: TracebackType | None, source: CellSource) -> tuple[Trace
         TracebackFrame(frame.filename, frame.lineno or 0, frame.name, _context_lines(frame.filename, frame.lineno or 0))
         for frame in frames
     )
+
+
+def rebuild_traceback(frames: Sequence[TracebackFrame]) -> TracebackType | None:
+    """Return a traceback with these frames, for Dask's error report. The original can be too deep to serialize."""
+    result: TracebackType | None = None
+    for frame in reversed(frames):
+        code = _FRAME_STUB.replace(co_filename=frame.file, co_name=frame.function, co_firstlineno=max(1, frame.line))
+        # Without an instruction offset, Python formats the given line number and underlines nothing.
+        result = TracebackType(result, eval(code, {"sys": sys}), -1, frame.line)  # noqa: S307 - a constant expression
+    return result
 
 
 def _context_lines(file: str, line: int) -> tuple[tuple[int, str], ...]:

@@ -98,7 +98,7 @@ class AttemptHistory:
         # All tables are keyed by Dask's run ID, oldest first.
         self._finished: OrderedDict[int, AttemptRecord] = OrderedDict()
         self._start_times: OrderedDict[int, float] = OrderedDict()
-        """Only for duplicate, migrated and restored attempts."""
+        """Only for the attempts of tasks that were duplicated, migrated or restored."""
         self.usage: OrderedDict[int, AttemptUsage] = OrderedDict()
         self.checkpoint_times: OrderedDict[int, float] = OrderedDict()
         """Unix time of the checkpoint from which an attempt resumed."""
@@ -132,6 +132,16 @@ class AttemptHistory:
     def record_start(self, run_id: int) -> None:
         """Record the start of a duplicate, migrated or restored attempt."""
         self.store(self._start_times, run_id, metrics.time())
+
+    def get_start(self, run_id: int) -> float | None:
+        """Return the Unix time that `record_start` recorded, if any."""
+        return self._start_times.get(run_id)
+
+    def keep_start(self, ts: TaskState) -> None:
+        """Keep the assignment time of the primary attempt, before a duplicate replaces its placement record."""
+        run_id, assigned_at = get_run_id(ts), self._placements.get_time(ts.key)
+        if run_id not in self._start_times and assigned_at is not None:
+            self.store(self._start_times, run_id, assigned_at)
 
     def get_timing(self, ts: TaskState, run_id: int, ws: WorkerState) -> tuple[float, float | None]:
         """Return the start time and runtime of an active attempt. The runtime is None if it is only assigned."""

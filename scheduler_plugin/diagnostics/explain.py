@@ -21,6 +21,7 @@ PlacementRecord = tuple[str, tuple[float, ...], float, float, int]
 
 This is a plain tuple because the garbage collector stops tracking tuples of atomic values.
 """
+FINAL_STATES = {"memory": "is done", "erred": "failed", "forgotten": "its result has been released"}
 
 
 def format_requirement(requirement: Requirement) -> str:
@@ -122,7 +123,7 @@ def explain_placement(
         others = f"; {format_count(excluded, 'other node')} could not run it" if excluded else ""
         if state == "processing":
             return f"{key} is assigned to {chosen}{others}"
-        status = {"memory": "is done", "forgotten": "its result has been released"}.get(state, f"is {state}")
+        status = FINAL_STATES.get(state, f"is {state}")
         return f"{key} ran on {chosen} and {status}{others}"
     if requirement and not possible:
         missing = explain_unschedulable(requirement, nodes)
@@ -135,6 +136,8 @@ def explain_placement(
         return f"{key} is waiting: no node can take it now, {format_count(excluded, 'node')} excluded"
     if state == "waiting":
         return f"{key} is waiting for its dependencies"
+    if state == "erred":
+        return f"{key} failed, or depends on a task that failed"
     return f"{key} is {state}; its placement is no longer in the history"
 
 

@@ -1,6 +1,7 @@
 """A log of failed attempts, with their cause, time lost and recovery.
 
-The log reaches the mesh-wide journal, so it contains exception types but no exception messages.
+The log reaches the mesh-wide journal, which must not contain exception messages or source code. Only the dashboard of
+the cluster's user and of administrators shows them.
 
 *Time lost* is the runtime that must be repeated: the attempt's runtime minus the part that a checkpoint preserved. For
 a lost worker, the runtime is estimated from its last heartbeat. A task with a running duplicate loses no time. Tasks
@@ -11,9 +12,9 @@ A *duplicate attempt* runs a task on an additional worker at the same time (see 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping
-from dataclasses import asdict, dataclass
-from typing import Any
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass, fields
+from typing import TYPE_CHECKING, Any
 
 from dask.typing import Key
 from dask.utils import key_split
@@ -25,18 +26,33 @@ from computemesh.protocol.scheduler import PREEMPTION_REASON
 from computemesh.scheduler_plugin.compat.adapter import WorkerMessage
 from computemesh.scheduler_plugin.compat.task_state import get_run_id, get_worker
 from computemesh.scheduler_plugin.diagnostics.attempt_history import (
+    MAX_REASON_LENGTH,
     AttemptHistory,
     AttemptOutcome,
     get_compute_span,
     parse_error_type,
 )
+from computemesh.scheduler_plugin.diagnostics.tracebacks import find_origin
 from computemesh.scheduler_plugin.hooks import Hook
 from computemesh.utils.formatting import format_count
+
+if TYPE_CHECKING:
+    from computemesh.scheduler_plugin.diagnostics.job_progress import JobTracker
 
 MAX_FAILURES = 10_000
 MAX_TASKS_PER_EVENT = 20
 TASK_FAILED = "the task failed"
 """The value of `FailedAttempt.recovery` if the task is not retried."""
+DUPLICATE_CONTINUED = "continued as a duplicate"
+
+
+@dataclass(frozen=True, slots=True)
+class TaskError:
+    """An exception and the line that raised it. See `Frame`."""
+
+    message: str
+    location: str
+    source: str
 
 
 @dataclass(slots=True)
@@ -61,6 +77,12 @@ class FailedAttempt:
     """Seconds that the attempt had run."""
     run: int = -1
     """Dask's run ID."""
+    job: str = ""
+    error: TaskError | None = None
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return the JSON data that may be written to the journal."""
+        return {item.name: getattr(self, item.name) for item in fields(self) if item.name not in ("job", "error")}
 
 
 def describe_worker_loss(node: Node | None, expected: bool) -> str:
@@ -116,9 +138,10 @@ class FailureLog:
         # Takes an event's kind, text, node name and data.
         report: Callable[[str, str, str, dict[str, Any]], None],
         attempts: AttemptHistory,
+        jobs: JobTracker,
     ) -> None:
         self._scheduler, self._get_assignment_time = scheduler, get_assignment_time
-        self._report, self._attempts = report, attempts
+        self._report, self._attempts, self._jobs = report, attempts, jobs
         self._failures: deque[FailedAttempt] = deque(maxlen=MAX_FAILURES)
         self.unrecovered: dict[Key, FailedAttempt] = {}
         """Failures whose task has not continued yet."""
@@ -131,7 +154,10 @@ class FailureLog:
 
     def newest(self, count: int) -> list[dict[str, Any]]:
         """Return the last `count` failures as JSON data, oldest first."""
-        return [asdict(failure) for failure in list(self._failures)[-count:]] if count > 0 else []
+        return [failure.to_dict() for failure in list(self._failures)[-count:]] if count > 0 else []
+
+    def __reversed__(self) -> Iterator[FailedAttempt]:
+        return reversed(self._failures)
 
     def describe(self, key: Key) -> str:
         """Summarize the failed attempts of a task. Return an empty string if it has none."""
@@ -166,10 +192,11 @@ class FailureLog:
         """Record the attempts of a departing worker. `duplicated` lists, with run IDs, those running elsewhere."""
         now, runtimes = metrics.time(), self.get_runtimes(worker)
         for ts, run_id in duplicated:
-            self._record_duplicate_takeover(ts, run_id, node, cause, now)
+            start_time, _ = self._attempts.get_timing(ts, run_id, worker)
+            self._record_duplicate_takeover(ts, self._create_failure(ts, node, now, cause, now - start_time, run_id))
         if not runtimes:
             return
-        failures = [_create_failure(ts, node, now, cause, runtime) for ts, runtime in runtimes.items()]
+        failures = [self._create_failure(ts, node, now, cause, runtime) for ts, runtime in runtimes.items()]
         for ts in runtimes:
             self._attempts.record_outcome(ts, worker.address, get_run_id(ts), AttemptOutcome.LOST)
         self.unrecovered.update(zip((ts.key for ts in runtimes), failures, strict=True))
@@ -178,9 +205,8 @@ class FailureLog:
         text = f"{format_count(len(failures), 'task')} on {node} had to restart, {seconds:.1f} s of work lost: {cause}"
         self._report("tasks-lost", text, node, _build_event_data(failures))
 
-    def _record_duplicate_takeover(self, ts: TaskState, run_id: int, node: str, cause: str, now: float) -> None:
-        failure = _create_failure(ts, node, now, cause, 0.0, run_id)
-        failure.recovery_node, failure.recovery = str(get_worker(ts).name), "continued as a duplicate"
+    def _record_duplicate_takeover(self, ts: TaskState, failure: FailedAttempt) -> None:
+        failure.recovery_node, failure.recovery, failure.seconds = str(get_worker(ts).name), DUPLICATE_CONTINUED, 0.0
         self._failures.append(failure)
         self._unreported_recoveries.append(failure)
 
@@ -194,7 +220,10 @@ class FailureLog:
         outcome = AttemptOutcome.LOST if ts.retries else AttemptOutcome.ERRED
         self._attempts.record_outcome(ts, worker, run_id, outcome, text, (start_time, runtime))
         self.attempt_erred(run_id)
-        failure = _create_failure(ts, str(ws.name), metrics.time(), f"it raised {parse_error_type(text)}", runtime)
+        failure = self._create_failure(ts, str(ws.name), metrics.time(), f"it raised {parse_error_type(text)}", runtime)
+        frames = self._jobs.parse_traceback(self._jobs.get_stage_id(ts), str(message.get("traceback_text", "")))
+        origin = find_origin(frames)
+        failure.error = TaskError(text[:MAX_REASON_LENGTH], origin.location, origin.source)
         self._failures.append(failure)
         if not ts.retries:
             failure.recovery = TASK_FAILED
@@ -254,16 +283,19 @@ class FailureLog:
         failure = next((failure for failure in reversed(self._failures) if failure.key == str(key)), None)
         if failure is None:
             return time_lost
+        if failure.recovery == DUPLICATE_CONTINUED:  # A new replica resumed, while the task itself kept running.
+            return 0.0
         failure.recovery, failure.seconds = f"resumed from {source}", round(min(time_lost, failure.runtime), 3)
         return failure.seconds
 
-
-def _create_failure(
-    ts: TaskState, node: str, now: float, cause: str, runtime: float, run_id: int | None = None
-) -> FailedAttempt:
-    runtime = round(runtime, 3)
-    run_id = get_run_id(ts) if run_id is None else run_id
-    return FailedAttempt(str(ts.key), key_split(ts.key), node, now, cause, seconds=runtime, runtime=runtime, run=run_id)
+    def _create_failure(
+        self, ts: TaskState, node: str, now: float, cause: str, runtime: float, run_id: int | None = None
+    ) -> FailedAttempt:
+        runtime, job = round(max(0.0, runtime), 3), self._jobs.get_stage_id(ts).partition(" ")[0]
+        run_id = get_run_id(ts) if run_id is None else run_id
+        return FailedAttempt(
+            str(ts.key), key_split(ts.key), node, now, cause, seconds=runtime, runtime=runtime, run=run_id, job=job
+        )
 
 
 def _record_reattached_result(failure: FailedAttempt, ts: TaskState) -> None:
@@ -283,6 +315,6 @@ def _group_by_node(failures: Iterable[FailedAttempt]) -> dict[str, list[FailedAt
 def _build_event_data(failures: list[FailedAttempt]) -> dict[str, Any]:
     return {
         "tasks": [failure.key for failure in failures[:MAX_TASKS_PER_EVENT]],
-        "attempts": [asdict(failure) for failure in failures[:MAX_TASKS_PER_EVENT]],
+        "attempts": [failure.to_dict() for failure in failures[:MAX_TASKS_PER_EVENT]],
         "seconds": round(sum(failure.seconds for failure in failures), 3),
     }

@@ -40,15 +40,16 @@ class TaskObserver:
         self.runtime_observed: Hook[str, float] = Hook()
         """Called with the task prefix and the runtime of each task that is long enough to measure."""
 
-    def record_placement(self, key: Key) -> None:
-        """Record that a task was just assigned to a worker."""
+    def record_placement(self, key: Key, assigned_at: float | None = None) -> None:
+        """Record that a task was assigned to its present worker, just now or at the Unix time `assigned_at`."""
         ts = self._tasks[key]
         ws = ts.processing_on
         info = self._workers.get(ws.address) if ws is not None else None
         if info is not None:
             self._audit.record_placement(ts, info.name)
             newer = self._placements.newer  # The history has two generations. `rotate` discards the older one.
-            newer[key] = (info.name, info.score_values, info.penalty, metrics.time(), self._policy.candidate_count)
+            assigned_at = assigned_at or metrics.time()
+            newer[key] = (info.name, info.score_values, info.penalty, assigned_at, self._policy.candidate_count)
             if len(newer) >= self._placements.generation_size:
                 self._placements.rotate()
 

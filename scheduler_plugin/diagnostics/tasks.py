@@ -29,6 +29,7 @@ from computemesh.scheduler_plugin.diagnostics.failures import FailedAttempt, Fai
 from computemesh.scheduler_plugin.diagnostics.job_progress import JobTracker
 from computemesh.scheduler_plugin.diagnostics.rpc import SchedulerQueries
 from computemesh.scheduler_plugin.diagnostics.task_logs import TaskLogFetcher, strip_terminal_codes
+from computemesh.scheduler_plugin.diagnostics.tracebacks import format_frames
 from computemesh.scheduler_plugin.migration.coordinator import MigrationCoordinator
 from computemesh.scheduler_plugin.placement.speed_model import MIN_OBSERVED_RUNTIME
 from computemesh.scheduler_plugin.recovery.attempts import DuplicateAttempts
@@ -273,12 +274,16 @@ class TaskDetails:
 
     def _get_traceback(self, key: Key, ts: TaskState | None) -> str:
         if ts is not None and ts.state == "erred":
-            # If a dependency failed, show its traceback.
-            return str((ts.exception_blame or ts).traceback_text or (ts.exception_blame or ts).exception_text or "")
+            cause = ts.exception_blame or ts  # If a dependency failed, show its traceback.
+            return self._format_error(self._jobs.get_stage_id(cause), cause.traceback_text, cause.exception_text)
         for erred in self._scheduler.erred_tasks:
             if erred.key == key:
-                return str(erred.traceback_text or erred.exception_text)
+                stages = [record.stage for _, record in self._attempts.for_task(key)]
+                return self._format_error(stages[-1] if stages else "", erred.traceback_text, erred.exception_text)
         return ""
+
+    def _format_error(self, stage: str, traceback: str | None, exception: str | None) -> str:
+        return format_frames(self._jobs.parse_traceback(stage, traceback or "")) + (exception or "")
 
     def _get_cell_output(self, key: Key) -> str:
         """Return the recent output that a cell's task sent to notebooks."""

@@ -51,6 +51,8 @@ class DuplicateAttempts:
         """The duplicates of each task, excluding the primary attempt."""
         self.attempt_failed: Hook[Key, str] = Hook()
         """Called with the key and worker address when an attempt fails while another one continues."""
+        self.promoted: Hook[Key, float | None] = Hook()
+        """Called with the key when a duplicate becomes the primary attempt, and with the time when it was assigned."""
         self._cancelled: dict[Key, RunIds] = {}
         """Cancelled attempts whose final message may still arrive."""
         self._abandoned_threads: dict[tuple[Key, str], float] = {}
@@ -181,7 +183,9 @@ class DuplicateAttempts:
         run_ids = self.by_key[ts.key]
         run_id = run_ids.pop(address)
         run_ids[previous.address] = get_run_id(ts)
+        self.history.keep_start(ts)
         task_state.reassign(self._scheduler, ts, self._scheduler.workers[address], run_id)
+        self.promoted(ts.key, self.history.get_start(run_id))
         self._adjust_slots(previous.address, 1)
         self._adjust_slots(address, -1)
 

@@ -193,10 +193,6 @@ class SpeculationPolicy:
             samples = self._runtimes[prefix] = deque(maxlen=MAX_SAMPLES)
         samples.append(seconds)
 
-    def get_runtimes(self, prefix: str) -> Iterable[float]:
-        """Return the recent runtimes of a prefix in seconds. Very short tasks are not recorded."""
-        return self._runtimes.get(prefix, ())
-
     def _speculate(self) -> None:
         """Duplicate the longest-running stragglers on idle workers. Any task on a suspended node is a straggler."""
         scheduler = self._scheduler

@@ -34,6 +34,7 @@ from computemesh.protocol.scheduler import (
     WorkerUpdate,
     apply_nodes_delta,
 )
+from computemesh.scheduler_plugin.diagnostics.failure_groups import group_failures
 from computemesh.scheduler_plugin.hooks import Hook
 from computemesh.scheduler_plugin.plugin import MeshPlugin
 from computemesh.scheduler_plugin.workers.registry import WorkerInfo
@@ -231,6 +232,8 @@ class DriverLink:
                 return {"placements": diagnostics.queries.placements(int(request.argument))}
             case "failures":
                 return {"failures": self._plugin.recovery.failures.newest(int(request.argument))}
+            case "failure-groups":
+                return group_failures(reversed(self._plugin.recovery.failures))
             case "tasks":
                 return diagnostics.queries.tasks()
             case "running":

@@ -36,6 +36,8 @@ def log_in(cluster: MeshHarness, home: Path) -> None:
 
 
 def show_panel(page: Page) -> Locator:
+    """Open the sidebar for a user who prefers the node table to the map."""
+    page.evaluate("localStorage.setItem('computemesh-node-view', 'table')")
     page.get_by_role("tab", name="Mesh").click()
     panel = page.get_by_role("region", name="Mesh", exact=True)
     panel.wait_for(state="visible")

@@ -17,9 +17,11 @@ from typing import Any
 import dask
 import psutil
 import pytest
+from distributed import wait
 from playwright.sync_api import Page, WebSocketRoute
 
 from computemesh.exceptions import RequestRejectedError, TaskInterruptedError
+from computemesh.kernel.client.job_labels import make_job_label
 from computemesh.models.node import HarvestState, Health
 from computemesh.net.api_client import DriverClient
 from computemesh.protocol.codec import encode
@@ -103,6 +105,7 @@ def test_panel_goes_live_after_login(lab: JupyterLab, mesh: MeshHarness):
             row(panel, name, "ready").wait_for(timeout=TIMEOUT)
         assert panel.get_by_text("2 nodes", exact=True).is_visible()
         assert row(panel, "desk").get_by_role("meter", name="CPU load of desk").count() == 1
+        assert row(panel, "desk").get_by_role("cell", name=re.compile(r"\d [MG]B free")).is_visible()
         assert row(panel, "desk").get_by_text("london/floor2").is_visible()
         assert row(panel, "rack").get_by_text(XSS_PAYLOAD).is_visible(), "names must be escaped"
         assert "2 healthy" in panel.get_by_role("status").first.text_content()
@@ -166,10 +169,10 @@ def test_inspect_and_control_tasks(lab: JupyterLab, mesh: MeshHarness, tmp_path:
         click_and_confirm(panel, "^Stop wait_for_file on", "Stop this task?")
         with pytest.raises(TaskInterruptedError):
             future.result(60)
-        panel.get_by_text("cancelled").or_(panel.get_by_text("erred")).first.wait_for(timeout=TIMEOUT)
+        panel.get_by_text("cancelled").or_(panel.get_by_text("failed", exact=True)).first.wait_for(timeout=TIMEOUT)
         page.keyboard.press("Escape")
         panel.get_by_role("tab", name="Failures").click()
-        panel.get_by_text("it raised TaskInterruptedError").wait_for(timeout=TIMEOUT)
+        panel.get_by_text("TaskInterruptedError(").wait_for(timeout=TIMEOUT)
         panel.get_by_role("tab", name="Savings").click()
         panel.get_by_text("saved in 30 days:").wait_for(timeout=TIMEOUT)
 
@@ -226,6 +229,7 @@ def test_hostile_plots_are_sandboxed(lab: JupyterLab, mesh: MeshHarness):
         check_plot(page)
         for address in addresses:  # as an administrator
             page.goto(address)
+            page.get_by_role("button", name="Dask plots").click(timeout=TIMEOUT)
             page.get_by_role("combobox", name="Cluster").select_option(cluster, timeout=TIMEOUT)
             check_plot(page)
     with chromium(width=1500) as page:
@@ -244,6 +248,8 @@ def test_keyboard_navigation(lab: JupyterLab, mesh: MeshHarness):
         page.keyboard.type("Show Mesh Panel", delay=5)
         page.keyboard.press("Enter")
         panel = page.get_by_role("region", name="Mesh", exact=True)
+        panel.get_by_role("region", name="Node map").get_by_role("button", name="desk:").wait_for(timeout=TIMEOUT)
+        panel.get_by_role("button", name="Table", exact=True).press("Enter")
         row(panel, "desk").wait_for(timeout=TIMEOUT)
 
         box = panel.get_by_role("searchbox")
@@ -383,6 +389,7 @@ def test_mesh_ui_actions_and_access_control(mesh: MeshHarness):
         page.get_by_role("button", name="Uncordon").click(timeout=TIMEOUT)
         row(page, "desk", "ready").wait_for(timeout=TIMEOUT)
 
+        page.get_by_role("button", name="Dask plots").click()
         page.get_by_role("button", name="Workers memory", exact=True).click()
         page.frame_locator("iframe[title='Workers memory']").locator("canvas").first.wait_for(timeout=TIMEOUT)
         browser = page.context.new_cdp_session(page)
@@ -416,11 +423,39 @@ def test_mesh_ui_actions_and_access_control(mesh: MeshHarness):
     assert not mesh.node("desk")["cordoned"]
 
 
+def test_job_table_and_failure_groups(lab: JupyterLab, mesh: MeshHarness):
+    log_in(mesh, lab.home)
+    release_file = mesh.shared / "cancelled"
+    with chromium(1500, 950) as page, mesh.dask_client(load_identity(lab.home / "user")) as client:
+        client._get_computation_code = lambda **_: make_job_label(1, "sales.ipynb, cell 1")
+        invalid = client.map(int, [f"n/a {number}" for number in range(12)])
+        wait(invalid)
+        client._get_computation_code = lambda **_: make_job_label(2, "costs.ipynb, cell 2")
+        client.submit(abs, -1).result()
+        held = client.map(wait_for_file, [str(release_file)] * 3, pure=False)
+        page.goto(run_cli("ui", "--link", "--home", str(lab.home)).stdout.strip())
+        jobs = page.get_by_role("table", name="Jobs")
+        row(jobs, "costs.ipynb, cell 2", "Running, 1 of 4").wait_for(timeout=TIMEOUT)
+        tasks = page.get_by_role("table", name="Running tasks")
+        row(tasks, "wait_for_file", "whole worker", r"\d %", r"\d MB").first.wait_for(timeout=TIMEOUT)
+        client.cancel(held)
+        release_file.touch()
+        row(jobs, "costs.ipynb, cell 2", "Cancelled, 1 of 4", r"\d m?s").wait_for(timeout=TIMEOUT)
+
+        page.get_by_role("searchbox", name="Filter jobs").fill("failed sales")
+        row(jobs, "costs.ipynb").wait_for(state="detached")
+        assert row(jobs, "sales.ipynb, cell 1", "Failed, 0 of 12").is_visible()
+        group = page.get_by_role("region", name="Failures").get_by_role("listitem").filter(has_text="sales.ipynb")
+        assert re.search("12 failures.*invalid literal for int", group.text_content())
+        assert accessibility_violations(page) == []
+
+
 def test_driver_serves_plots(mesh: MeshHarness):
     with chromium() as page, mesh.dask_client() as client:
         failed = client.submit(int, "none", key="broken-7")
         assert isinstance(failed.exception(60), ValueError)
         page.goto(run_cli("ui", "--link", "--home", str(mesh.home)).stdout.strip())
+        page.get_by_role("button", name="Dask plots").click(timeout=TIMEOUT)
         page.get_by_role("button", name="Exceptions").click(timeout=TIMEOUT)
         page.frame_locator("iframe[title=Exceptions]").get_by_text("broken-7").first.wait_for(timeout=TIMEOUT)
 
@@ -490,7 +525,10 @@ def test_migration_and_node_failure_shown(lab: JupyterLab, mesh: MeshHarness):
         assert accessibility_violations(page) == [], "checked with data in every view"
         release_file.touch()
         future.result(60)
+        main_view.get_by_role("button", name="Savings", exact=True).click()
         main_view.get_by_role("region", name="Savings").get_by_text(re.compile(r"^\$[1-9]")).first.wait_for()
+        main_view.get_by_role("button", name="Back").click()
+        row(main_view, "laptop").wait_for()
         mesh.api.post("/v1/revoke", {"name": "laptop"})
         row(main_view, "laptop").wait_for(state="detached", timeout=TIMEOUT)
 

@@ -17,6 +17,7 @@ from tests.driver.dashboard.fakes import HANG, FakeCluster, FakeClusters, make_f
 
 COUNTS = {"waiting": 0, "running": 1, "done": 0, "failed": 0, "cancelled": 0}
 JOB = {"id": "1", "start_time": 1.0, "expires": None, "tasks": COUNTS, "stages": [], "omitted": 0}
+GROUP = {"job": "1", "location": "", "source": "", "count": 9, "nodes": ["desk"], "node_count": 1, "seconds": 1.0}
 PROCESSES = (ProcessInfo(1, task="same", cpu=10.0, cluster="a"), ProcessInfo(2, task="same", cpu=70.0, cluster="e"))
 
 
@@ -25,6 +26,7 @@ def make_cluster(name, user, key="same", **responses):
         "running": {"running": {"desk": 1}, "waiting": 3},
         "running_tasks": {"tasks": [make_task(key)], "omitted": 0},
         "failures": {"failures": [make_failure(key)]},
+        "failure_groups": {"groups": [{**GROUP, "attempts": [make_failure(key, message=key)]}], "omitted": 2},
         "stages": {"jobs": [JOB], "omitted": 0},
         "titles": {"1": f"cell of {user}"},
     }
@@ -42,6 +44,12 @@ async def test_clusters_are_combined():
     assert [(task["cluster"], task["user"], task["cpu"]) for task in tasks] == [("a", "ada", 10), ("e", "eve", 70)]
     jobs = (await workload.list_jobs(None))["jobs"]
     assert [(job["cluster"], job["title"]) for job in jobs] == [("a", "cell of ada"), ("e", "cell of eve")]
+    failures = await workload.list_failure_groups(None)
+    assert [(group["title"], group["count"]) for group in failures["groups"]] == [
+        ("cell of ada", 9),
+        ("cell of eve", 9),
+    ]
+    assert failures["omitted"] == 4
 
 
 async def test_counts_without_clusters_or_responses():
@@ -52,7 +60,7 @@ async def test_counts_without_clusters_or_responses():
 async def test_user_sees_only_own_work():
     workload = make_workload(make_cluster("a", "ada", "secret"), make_cluster("e", "eve"))
     for user, visible in ((None, True), ("eve", False)):
-        for topic in (workload.list_jobs, workload.list_running, workload.list_failures):
+        for topic in (workload.list_jobs, workload.list_running, workload.list_failures, workload.list_failure_groups):
             text = json.dumps(await topic(user))
             assert "eve" in text
             assert ("ada" in text or "secret" in text) == visible
@@ -88,6 +96,12 @@ async def test_rows_cannot_be_forged():
 async def test_invalid_response_drops_one_cluster(response):
     workload = make_workload(make_cluster("e", "eve", failures=response), make_cluster("a", "ada"))
     assert [failure["user"] for failure in await workload.list_failures(None)] == ["ada"]
+
+
+async def test_empty_failure_group_drops_one_cluster():
+    hostile = make_cluster("e", "eve", failure_groups={"groups": [{**GROUP, "attempts": []}], "omitted": 0})
+    topic = await make_workload(hostile, make_cluster("a", "ada")).list_failure_groups(None)
+    assert [group["user"] for group in topic["groups"]] == ["ada"]
 
 
 async def test_hung_scheduler_gets_one_request(monkeypatch):

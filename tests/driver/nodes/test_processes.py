@@ -16,7 +16,7 @@ from computemesh.models.node import Sample
 from computemesh.protocol.agent import CommandAck, ProcessInfo, ProcessList, ThrottleTask, WatchProcesses
 
 PROCESSES = (
-    ProcessInfo(1, role="worker", memory=5),
+    ProcessInfo(1, role="worker", cpu=40.0, memory=5, cluster="a"),
     ProcessInfo(2, parent=1, role="task", task="sum-1", cpu=90.0, memory=7, duty_cycle=0.5, cluster="a"),
     ProcessInfo(3, parent=2, task="sum-1", cpu=20.5, memory=1, duty_cycle=0.5, cluster="a"),
     ProcessInfo(4, parent=1, role="warm"),
@@ -65,9 +65,9 @@ def test_usage_includes_subprocesses():
     assert [(row["cpu"], row["memory"], row["duty_cycle"]) for row in rows] == [
         (110.5, 8, 0.5),
         (None, None, 1),
-        (None, None, 1),
+        (40, 5, 1),
     ]
-    assert queried == ["desk"]
+    assert queried == ["desk", "rack"]
     assert [process["pid"] for process in list_other_processes(PROCESSES, rows)] == [1, 4, 5]
 
 

@@ -139,6 +139,8 @@ async def test_exception_text_stays_out_of_journal():
             assert [row["outcome"] for row in report["attempts"]] == ["lost", "erred"]
             assert all("FileNotFoundError('/home/ada" in row["reason"] for row in report["attempts"])
             assert "in raise_private_error" in report["traceback"]
+            assert "erred" not in report["message"]
+        assert "/home/ada" not in str(cluster.plugin.recovery.failures.newest(10))
         assert "/home/ada" not in str(cluster.scheduler.get_events("mesh"))
 
 
@@ -163,6 +165,7 @@ async def test_lost_replica_loses_no_time():
             future = cluster.client.submit(named, pure=False, key="race-1")
         await async_wait_for(lambda: RUNS.total() == 2)
         first = cluster.scheduler.tasks["race-1"].processing_on
+        await async_wait_for(lambda: any(seconds > 0.05 for seconds in first.executing.values()))
         await cluster.scheduler.remove_worker(first.address, stimulus_id="test")
         await async_wait_for(lambda: RUNS.total() == 3)
         winner = cluster.scheduler.tasks["race-1"].processing_on.name
@@ -176,6 +179,8 @@ async def test_lost_replica_loses_no_time():
             (loser, "superseded"),
         }
         lost = next(row for row in report["attempts"] if row["outcome"] == "lost")
+        assert report["message"].startswith(f"race-1 ran on {winner} and is done")
+        assert lost["seconds"] >= 0.05
         assert (lost["recovery_node"], lost["time_lost"], lost["recovery"], report["time_lost"]) == (
             winner,
             0,

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import time
+from dataclasses import asdict
 from typing import Any
 
 import dask
@@ -12,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from computemesh.exceptions import ComputeMeshError
-from computemesh.models.jobs import CELL_FILENAME_PREFIX, DetachedJobRecord, find_source_cell
+from computemesh.models.jobs import CELL_FILENAME_PREFIX, ClientProgress, DetachedJobRecord, find_source_cell
 from computemesh.scheduler_plugin.diagnostics import job_progress
 from computemesh.scheduler_plugin.diagnostics.job_progress import sort_stages, summarize_states
 from computemesh.testing import async_wait_for
@@ -32,6 +34,7 @@ def test_summarize_states():
         ({"write": {"join"}, "join": {"read", "filter"}, "filter": {"read"}, "read": set()}, "read filter join write"),
         ({"sum": {"sum", "read"}, "read": set()}, "read sum"),
         ({"a": {"b"}, "b": {"a"}, "c": {"a"}, "d": set()}, "d a b c"),
+        ({"end": {"sum"}, "sum": {"barrier"}, "barrier": {"read", "sum"}, "read": set()}, "read barrier sum end"),
         ({}, ""),
     ],
 )
@@ -182,3 +185,76 @@ async def test_sequential_tasks_share_stage():
             await async_wait_for(lambda: not cluster.scheduler.tasks)
         (job,) = (await cluster.plugin.diagnostics.progress.report())["jobs"]
         assert [(stage["name"], stage["tasks"]["done"]) for stage in job["stages"]] == [("int", 5)]
+
+
+async def test_cancelled_job_is_unaffected_by_its_repetition():
+    release = latch("latch")
+    async with mesh(("desk", 1), nodes=(node("desk"),)) as cluster:
+        client, keys = cluster.client, [f"held-{number}" for number in range(3)]
+        release.set()
+        set_source_cell(client, "1", "earlier")
+        earlier = client.submit(held, 9, key="held-earlier")  # Keeps Dask's task group and its timings.
+        await earlier
+        release.clear()
+        async with Client(cluster.scheduler.address, asynchronous=True, set_as_default=False) as closing:
+            set_source_cell(closing, "2", "cancelled")
+            futures = closing.map(held, range(3), key=keys)
+            await async_wait_for(lambda: cluster.workers["desk"].state.executing_count)
+        await async_wait_for(lambda: list(cluster.scheduler.tasks) == ["held-earlier"])
+        cancelled = (await get_jobs(cluster))["cancelled"]
+        assert cancelled["tasks"] == {"waiting": 0, "running": 0, "done": 0, "failed": 0, "cancelled": 3}
+        assert [(stage["median"], stage["p95"]) for stage in cancelled["stages"]] == [(0, 0)], "no task has finished"
+
+        set_source_cell(client, "3", "repeated")
+        futures = client.map(held, range(3), key=keys)
+        await async_wait_for(lambda: len(cluster.scheduler.tasks) == 4)
+        for job in cluster.plugin.jobs.get_jobs():
+            job.next_count = 0
+        assert (await get_jobs(cluster))["cancelled"]["tasks"] == cancelled["tasks"]
+        release.set()
+        await client.gather(futures)
+        assert (await get_jobs(cluster))["cancelled"]["seconds"] == cancelled["seconds"]
+
+
+async def test_duration_ends_with_last_task():
+    async with mesh(("desk", 1), nodes=(node("desk"),)) as cluster:
+        start = time.time()
+        future = cluster.client.submit(time.sleep, 0.05)
+        await future
+        elapsed = time.time() - start
+        job = (await get_jobs(cluster))[""]
+        assert 0.04 <= job["stages"][0]["median"] <= job["seconds"] + 0.01 <= elapsed + 0.02
+        future.release()
+        await async_wait_for(lambda: not cluster.scheduler.tasks)
+        assert (await get_jobs(cluster))[""]["seconds"] == job["seconds"]
+
+
+async def test_tasks_skipped_after_error_are_not_done():
+    async with mesh(("desk", 1), nodes=(node("desk"),)) as cluster:
+        with dask.annotate(mesh={"gpu": 1}):
+            blocked = dask.delayed(abs)(1, dask_key_name="blocked-1")
+        total = dask.delayed(max)(blocked, dask.delayed(fails)(1))
+        future = cluster.client.compute(total, optimize_graph=False)
+        await future.exception()
+        tasks = (await get_jobs(cluster))[""]["tasks"]
+        assert tasks == {"waiting": 0, "running": 0, "done": 0, "failed": 2, "cancelled": 1}
+
+
+async def test_progress_of_cell():
+    release = latch("latch")
+    async with mesh(("desk", 1), nodes=(node("desk"),)) as cluster:
+        client = cluster.client
+        set_source_cell(client, "1", "")
+        finished = client.submit(abs, 1)
+        await finished
+        set_source_cell(client, "2", "")
+        futures = client.map(held, range(3))
+        await async_wait_for(lambda: cluster.plugin.diagnostics.running.describe_all()["tasks"])
+        running = asdict(ClientProgress(3, 0, 0, {"desk": 1}, "held"))
+        for cell in ("2", "3"):  # A later cell can wait for the same futures.
+            assert await client.scheduler.mesh_progress(client=client.id, cell=cell) == running
+        assert await client.scheduler.mesh_progress(client="other", cell="2") == asdict(ClientProgress())
+        release.set()
+        await client.gather(futures)
+        assert await client.scheduler.mesh_progress(client=client.id, cell="2") == asdict(ClientProgress(3, 3))
+        assert await client.scheduler.mesh_progress(client=client.id, cell="3") == asdict(ClientProgress())

@@ -16,6 +16,7 @@ export interface NodeRow {
   readonly reasons: readonly string[]; // Why the node is unschedulable. Empty if it accepts tasks.
   readonly cores: number;
   readonly ram: number;
+  readonly ram_free: number | null; // Of the whole machine.
   readonly gpus: readonly string[];
   readonly load: number | null;
   readonly gpu_load: number | null;

@@ -26,6 +26,7 @@ export function row(name: string, overrides: Partial<NodeRow> = {}): NodeRow {
     reasons: [],
     cores: 4,
     ram: 8e9,
+    ram_free: 4e9,
     gpus: [],
     load: 10,
     gpu_load: null,

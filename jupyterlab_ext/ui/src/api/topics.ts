@@ -52,7 +52,7 @@ export interface Stage {
   readonly id: string;
   readonly name: string;
   readonly tasks: TaskCounts;
-  readonly median: number; // This and `p95` describe the task durations.
+  readonly median: number; // This and `p95` describe the stage's recent successful tasks. Zero if there are none.
   readonly p95: number;
   readonly result_bytes: number;
   /** The highest measured memory usage of a task. */
@@ -75,6 +75,8 @@ export interface Job {
   readonly user: string;
   readonly title: string;
   readonly start_time: number;
+  /** Until now, or until the last task ended. */
+  readonly seconds: number;
   /** When the results of a detached job (one that outlives its client) expire. Null for other jobs. */
   readonly expires: number | null;
   readonly tasks: TaskCounts;
@@ -91,7 +93,7 @@ export interface RunningTask extends TaskId {
   readonly isolated: boolean; // Whether the task runs in its own process instead of a worker thread.
   readonly migratable: boolean;
   readonly progress: number | null; // From 0 to 1.
-  /** Percent of one core. This and `memory` are null for a task in a worker thread. */
+  /** Percent of one core. For a task in a worker thread, this and `memory` describe the whole worker. */
   readonly cpu: number | null;
   readonly memory: number | null;
   /** The fraction of time for which the task may run. 0 means paused. */
@@ -121,6 +123,28 @@ export interface Failure extends TaskId {
   readonly recovery_node: string; // The node on which the task continued.
   readonly recovery_delay: number; // The time until the task continued.
   readonly recovery: string; // How the task continued, such as "restarted".
+}
+
+/** `message` is the text of the exception. It is empty for other causes. */
+export type GroupedFailure = Omit<Failure, 'cluster' | 'user'> & { readonly message: string };
+
+/** Failed attempts with the same job, stage name, cause, and source line or node. */
+export interface FailureGroup {
+  readonly cluster: string;
+  readonly user: string;
+  readonly job: string;
+  readonly title: string;
+  /** Where the exception was raised, such as "Cell 3, line 2, in parse". This and `source` can be empty. */
+  readonly location: string;
+  readonly source: string;
+  readonly count: number;
+  /** The first of `node_count` names. */
+  readonly nodes: readonly string[];
+  readonly node_count: number;
+  /** Total time lost. */
+  readonly seconds: number;
+  /** The most recent attempts, newest first. */
+  readonly attempts: readonly [GroupedFailure, ...GroupedFailure[]];
 }
 
 export interface SavingsRow {
@@ -179,7 +203,7 @@ export interface TopicData {
   readonly clusters: { readonly clusters: readonly Cluster[] };
   readonly jobs: { readonly jobs: readonly Job[]; readonly omitted: number };
   readonly running: { readonly tasks: readonly RunningTask[]; readonly omitted: number };
-  readonly failures: { readonly failures: readonly Failure[] };
+  readonly failures: { readonly groups: readonly FailureGroup[]; readonly omitted: number };
   readonly savings: {
     readonly days: number;
     readonly by_day: SavingsReport;

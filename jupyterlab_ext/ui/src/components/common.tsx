@@ -3,6 +3,7 @@
 import * as React from 'react';
 
 import type { ActionRequest, Backend } from '../api/backend';
+import { formatCount, pluralize } from '../utils/format';
 import type { Sort } from '../utils/sorting';
 
 /** Shows a loading message, or the error that prevented loading. */
@@ -44,6 +45,40 @@ export function BarList(props: { amounts: readonly (readonly [string, number])[]
         </div>
       ))}
     </dl>
+  );
+}
+
+/** A search box for a list of `noun`s. `fields` tells screen readers what it searches. */
+export function Filter(props: {
+  noun: string;
+  fields: string;
+  value: string;
+  onChange: (value: string) => void;
+  matches: number;
+  total: number;
+}): React.ReactElement {
+  return (
+    <div className="jp-Mesh-filter">
+      <input
+        type="search"
+        className="jp-mod-styled"
+        placeholder={`Filter ${props.noun}s`}
+        aria-label={`Filter ${props.noun}s by ${props.fields}`}
+        value={props.value}
+        onChange={event => props.onChange(event.target.value)}
+        onKeyDown={event => {
+          if (event.key === 'Escape') {
+            props.onChange('');
+          }
+        }}
+      />
+      {props.value.trim() ? (
+        <span
+          role="status"
+          className="jp-Mesh-matchCount"
+        >{`${formatCount(props.matches)} of ${pluralize(props.total, props.noun)}`}</span>
+      ) : null}
+    </div>
   );
 }
 

@@ -64,6 +64,7 @@ export function Dashboard(props: {
             allowedActions={user.actions}
             backend={backend}
             focusRequest={props.focusRequest ?? null}
+            sidebar={props.onExpand !== undefined}
           />
         </div>
       ) : null}

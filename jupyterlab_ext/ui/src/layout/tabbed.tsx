@@ -46,6 +46,8 @@ export interface LayoutProps {
   readonly allowedActions: readonly Action[];
   readonly backend: Backend;
   readonly focusRequest: FocusRequest | null;
+  /** Whether this is JupyterLab's sidebar. */
+  readonly sidebar: boolean;
 }
 
 export function TabbedLayout(props: LayoutProps): React.ReactElement {
@@ -70,8 +72,12 @@ export function TabbedLayout(props: LayoutProps): React.ReactElement {
       <Tabs tab={tab} onChange={setTab} />
       <div ref={container} role="tabpanel" id="jp-Mesh-view" aria-label={TABS[tab]} className="jp-Mesh-view">
         <ErrorBoundary key={tab}>
-          {tab === 'nodes' ? <NodesView nodes={mesh.nodes} onOpen={openNode} /> : null}
-          {tab === 'jobs' ? <JobsView mesh={mesh} backend={backend} onOpenTask={openTask} /> : null}
+          {tab === 'nodes' ? (
+            <NodesView nodes={mesh.nodes} initialView={props.sidebar ? 'map' : 'table'} onOpen={openNode} />
+          ) : null}
+          {tab === 'jobs' ? (
+            <JobsView mesh={mesh} backend={backend} focusRequest={props.focusRequest} onOpenTask={openTask} />
+          ) : null}
           {tab === 'tasks' ? <TasksView mesh={mesh} onOpenTask={openTask} /> : null}
           {tab === 'clusters' ? <ClustersView mesh={mesh} backend={backend} /> : null}
           {tab === 'libraries' ? <LibrariesView backend={backend} allowedActions={props.allowedActions} /> : null}

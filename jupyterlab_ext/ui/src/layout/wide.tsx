@@ -1,4 +1,4 @@
-/** The wide layout. It shows the views side by side, details in an extra column, and libraries as a page. */
+/** The wide layout. Jobs get the most room. Details replace the last column, and the other views are pages. */
 
 import * as React from 'react';
 
@@ -16,22 +16,33 @@ import { TasksView } from '../views/tasks/list';
 import { DetailsPage } from './details_page';
 import type { LayoutProps } from './tabbed';
 
-const TOPICS = ['clusters', 'jobs', 'running', 'failures', 'savings'];
+const TOPICS = ['clusters', 'jobs', 'running', 'failures'];
+const PAGES = ['Libraries and environments', 'Savings', 'Dask plots'] as const;
+type Page = (typeof PAGES)[number];
 
 export function WideLayout(props: LayoutProps): React.ReactElement {
   const { mesh, setTopics, backend } = props;
   const [plot, setPlot] = React.useState<Plot | null>(null);
-  const [showLibraries, setShowLibraries] = React.useState(false);
+  const [page, setPage] = React.useState<Page | null>(null);
   const navigation = useNavigation();
   const { route, openNode, openTask } = navigation;
-  React.useEffect(() => setTopics([...new Set([...TOPICS, ...getRouteTopics(route)])]), [setTopics, route]);
+  React.useEffect(
+    () => setTopics([...TOPICS, ...(page === 'Savings' ? ['savings'] : []), ...getRouteTopics(route)]),
+    [setTopics, page, route]
+  );
   if (plot !== null) {
     return <PlotPage backend={backend} plot={plot} onClose={() => setPlot(null)} />;
   }
-  if (showLibraries) {
+  if (page !== null) {
     return (
-      <PageFrame name="Libraries" onClose={() => setShowLibraries(false)}>
-        <LibrariesView backend={backend} allowedActions={props.allowedActions} />
+      <PageFrame name={page} onClose={() => setPage(null)}>
+        {page === 'Savings' ? (
+          <SavingsView mesh={mesh} />
+        ) : page === 'Dask plots' ? (
+          <PlotsView mesh={mesh} backend={backend} onOpen={backend.openPlot ?? setPlot} />
+        ) : (
+          <LibrariesView backend={backend} allowedActions={props.allowedActions} />
+        )}
       </PageFrame>
     );
   }
@@ -39,35 +50,36 @@ export function WideLayout(props: LayoutProps): React.ReactElement {
     <div className="jp-Mesh-wide">
       <div className="jp-Mesh-view">
         <Column title="Nodes">
-          <NodesView nodes={mesh.nodes} onOpen={openNode} />
+          <NodesView nodes={mesh.nodes} initialView="table" onOpen={openNode} />
         </Column>
         <Column title="Clusters" compact>
           <ClustersView mesh={mesh} backend={backend} />
         </Column>
-        <button type="button" className="jp-Mesh-button jp-Mesh-openLibraries" onClick={() => setShowLibraries(true)}>
-          Libraries and environments
-        </button>
+        <div className="jp-Mesh-actions jp-Mesh-pages">
+          {PAGES.map(name => (
+            <button key={name} type="button" className="jp-Mesh-button" onClick={() => setPage(name)}>
+              {name}
+            </button>
+          ))}
+        </div>
       </div>
-      {route === null ? null : <DetailsPage {...props} navigation={navigation} route={route} />}
-      <div className="jp-Mesh-view">
+      <div className="jp-Mesh-view jp-Mesh-main">
         <Column title="Jobs">
           <JobsView mesh={mesh} backend={backend} onOpenTask={openTask} />
         </Column>
-        <Column title="Tasks">
-          <TasksView mesh={mesh} onOpenTask={openTask} />
-        </Column>
       </div>
-      <div className="jp-Mesh-view">
-        <Column title="Failures">
-          <FailuresView mesh={mesh} onOpenTask={openTask} />
-        </Column>
-        <Column title="Savings">
-          <SavingsView mesh={mesh} />
-        </Column>
-        <Column title="Dask dashboard">
-          <PlotsView mesh={mesh} backend={backend} onOpen={backend.openPlot ?? setPlot} />
-        </Column>
-      </div>
+      {route === null ? (
+        <div className="jp-Mesh-view">
+          <Column title="Tasks">
+            <TasksView mesh={mesh} onOpenTask={openTask} />
+          </Column>
+          <Column title="Failures">
+            <FailuresView mesh={mesh} onOpenTask={openTask} />
+          </Column>
+        </div>
+      ) : (
+        <DetailsPage {...props} navigation={navigation} route={route} />
+      )}
     </div>
   );
 }

@@ -34,12 +34,26 @@ export function formatAnnouncement(totals: ClusterTotals): string {
   return `${pluralize(totals.nodes, 'node')}: ${totals.healthy} healthy, ${totals.offline} offline`;
 }
 
-/** Format a duration, such as "0.2 s", "3 min" or "2.5 h". The unit changes at 90 s and at 90 min. */
+/** Format a duration, such as "4 ms", "0.2 s", "3 min" or "2.5 h". The unit changes at 0.1 s, 90 s and 90 min. */
 export function formatDuration(seconds: number): string {
+  if (seconds > 0 && seconds < 0.1) {
+    return `${Number((1000 * seconds).toPrecision(2))} ms`;
+  }
   if (seconds < 90) {
     return `${Number(seconds.toPrecision(2))} s`;
   }
   return seconds < 5400 ? `${Math.round(seconds / 60)} min` : `${Number((seconds / 3600).toPrecision(2))} h`;
+}
+
+/** Format the duration of a job, such as "4.2 s", "3 min 05 s" or "2 h 05 min". */
+export function formatElapsed(seconds: number): string {
+  const whole = Math.round(seconds);
+  if (whole < 60) {
+    return formatDuration(seconds);
+  }
+  const minutes = Math.floor(whole / 60);
+  const pad = (value: number) => String(value % 60).padStart(2, '0');
+  return minutes < 60 ? `${minutes} min ${pad(whole)} s` : `${Math.floor(minutes / 60)} h ${pad(minutes)} min`;
 }
 
 /** Format a Unix timestamp as a local time. */

@@ -23,7 +23,6 @@ export function useStageFocus(focusRequest: FocusRequest | null, open: () => voi
       focusRequest && focusRequest !== handled.current ? findStageRow(container.current, focusRequest.stage) : null;
     if (row) {
       handled.current = focusRequest;
-      row.closest('details')?.setAttribute('open', '');
       row.tabIndex = -1;
       row.focus();
       row.scrollIntoView({ block: 'nearest' });

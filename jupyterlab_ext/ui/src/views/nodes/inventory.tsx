@@ -54,7 +54,7 @@ function poolProperties(node: NodeStatus, machine: MachineDetails | null): Prope
       'reliability',
       periods ? `${Math.round((100 * cleanExits) / periods)} % of recent availability periods ended cleanly` : ''
     ],
-    ['task priority', machine?.priority ?? ''],
+    ['CPU limit', machine?.priority ?? ''],
     ['sandbox', machine?.sandbox ?? '']
   ];
 }

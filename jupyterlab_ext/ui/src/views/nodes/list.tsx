@@ -4,22 +4,26 @@ import * as React from 'react';
 
 import type { NodeRow } from '../../api/feed';
 import { getNodeState, NodeState } from '../../api/node_state';
-import { SortableHeader } from '../../components/common';
+import { Filter, SortableHeader } from '../../components/common';
 import { StateIcon } from '../../components/icons';
-import { clampPercent, formatCount, pluralize } from '../../utils/format';
+import { clampPercent, formatBytes, formatCount, pluralize } from '../../utils/format';
 import { Sort, toggleSort } from '../../utils/sorting';
 import { SiteMap } from './map';
 import { BY_NAME, Column, filterNodes, getVisibleRange, sortedNames, updateOrder } from './table';
 
 const VIEW_STORAGE_KEY = 'computemesh-node-view';
 
+/** `initialView` applies until the user has selected a view in this browser. */
 export function NodesView(props: {
   nodes: ReadonlyMap<string, NodeRow>;
+  initialView: 'map' | 'table';
   onOpen: (name: string) => void;
 }): React.ReactElement {
   const { nodes, onOpen } = props;
   const [filter, setFilter] = React.useState('');
-  const [asMap, setAsMap] = React.useState(() => window.localStorage.getItem(VIEW_STORAGE_KEY) === 'map');
+  const [asMap, setAsMap] = React.useState(
+    () => (window.localStorage.getItem(VIEW_STORAGE_KEY) ?? props.initialView) === 'map'
+  );
   const rows = React.useMemo(() => filterNodes([...nodes.values()], filter), [nodes, filter]);
   const selectView = (map: boolean) => {
     setAsMap(map);
@@ -34,7 +38,14 @@ export function NodesView(props: {
           </button>
         ))}
       </div>
-      <Filter value={filter} onChange={setFilter} matches={rows.length} total={nodes.size} />
+      <Filter
+        noun="node"
+        fields="name, site, pool, GPU or state"
+        value={filter}
+        onChange={setFilter}
+        matches={rows.length}
+        total={nodes.size}
+      />
       {asMap ? (
         <SiteMap nodes={nodes} rows={rows} onOpen={onOpen} />
       ) : (
@@ -70,6 +81,7 @@ function Table(props: {
           <tr aria-rowindex={1}>
             <SortableHeader column="name" className="jp-Mesh-col-name" text="Node" sort={sort} onSort={onSort} />
             <SortableHeader column="load" className="jp-Mesh-col-load" text="Load" sort={sort} onSort={onSort} />
+            <SortableHeader column="ram_free" className="jp-Mesh-col-memory" text="Memory" sort={sort} onSort={onSort} />
             <SortableHeader column="tasks" className="jp-Mesh-col-tasks" text="Tasks" sort={sort} onSort={onSort} />
           </tr>
         </thead>
@@ -121,39 +133,8 @@ function Spacer(props: { rows: number }): React.ReactElement | null {
   }
   return (
     <tr aria-hidden="true">
-      <td colSpan={3} className="jp-Mesh-spacer" style={{ height: props.rows * ROW_HEIGHT }} />
+      <td colSpan={4} className="jp-Mesh-spacer" style={{ height: props.rows * ROW_HEIGHT }} />
     </tr>
-  );
-}
-
-function Filter(props: {
-  value: string;
-  onChange: (value: string) => void;
-  matches: number;
-  total: number;
-}): React.ReactElement {
-  return (
-    <div className="jp-Mesh-filter">
-      <input
-        type="search"
-        className="jp-mod-styled"
-        placeholder="Filter nodes"
-        aria-label="Filter nodes by name, site, pool, GPU or state"
-        value={props.value}
-        onChange={event => props.onChange(event.target.value)}
-        onKeyDown={event => {
-          if (event.key === 'Escape') {
-            props.onChange('');
-          }
-        }}
-      />
-      {props.value.trim() ? (
-        <span
-          role="status"
-          className="jp-Mesh-matchCount"
-        >{`${formatCount(props.matches)} of ${pluralize(props.total, 'node')}`}</span>
-      ) : null}
-    </div>
   );
 }
 
@@ -176,6 +157,15 @@ const Row = React.memo(function Row(props: {
       <td>
         <LoadMeter load={online ? row.load : null} device="CPU" node={row.name} />
         {online && row.gpu_load !== null ? <LoadMeter load={row.gpu_load} device="GPU" node={row.name} /> : null}
+      </td>
+      <td className="jp-Mesh-memory" title={`${formatBytes(row.ram)} shared with the mesh`}>
+        {online && row.ram_free !== null ? (
+          <>
+            {formatBytes(row.ram_free)} <span className="jp-Mesh-caption">free</span>
+          </>
+        ) : (
+          '–'
+        )}
       </td>
       <td className="jp-Mesh-tasks">{online ? formatCount(row.tasks) : '–'}</td>
     </tr>

@@ -4,7 +4,7 @@ import type { NodeRow } from '../../api/feed';
 import { getNodeState } from '../../api/node_state';
 import { Sort, sortRows } from '../../utils/sorting';
 
-export type Column = 'name' | 'load' | 'tasks';
+export type Column = 'name' | 'load' | 'ram_free' | 'tasks';
 
 export const BY_NAME: Sort<Column> = { column: 'name', descending: false };
 

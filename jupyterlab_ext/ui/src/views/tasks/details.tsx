@@ -41,8 +41,8 @@ function RunningStatus(props: { task: RunningTask; openNode: (name: string) => v
       'time',
       `${formatDuration(task.seconds)}${task.progress === null ? '' : `, ${Math.round(100 * task.progress)} % done`}`
     ],
-    ['CPU', task.cpu === null ? '' : `${Math.round(task.cpu)} % of a core`],
-    ['memory', task.memory === null ? '' : formatBytes(task.memory)],
+    [task.isolated ? 'CPU' : 'worker CPU', task.cpu === null ? '' : `${Math.round(task.cpu)} % of a core`],
+    [task.isolated ? 'memory' : 'worker memory', task.memory === null ? '' : formatBytes(task.memory)],
     ['status', formatDutyCycle(task.duty_cycle)]
   ];
   return <PropertyList items={items} />;
@@ -130,7 +130,7 @@ function TaskReport(props: { data: TaskDetails; openNode: (name: string) => void
           <li key={`${attempt.node} ${attempt.start_time}`}>
             <div className="jp-Mesh-line">
               <NodeLink name={attempt.node} onOpen={openNode} />
-              <span>{attempt.outcome}</span>
+              <span>{attempt.outcome === 'erred' ? 'failed' : attempt.outcome}</span>
             </div>
             {attempt.reason ? <span className="jp-Mesh-wrapped">{attempt.reason}</span> : null}
             <span className="jp-Mesh-caption">{formatAttempt(attempt)}</span>

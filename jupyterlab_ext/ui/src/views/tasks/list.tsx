@@ -42,7 +42,7 @@ export function taskToRow(task: RunningTask, withNode: boolean): ProcessRow {
     task.user,
     formatDutyCycle(task.duty_cycle),
     task.progress === null ? '' : `${Math.round(100 * task.progress)} % done`,
-    task.isolated ? '' : 'worker thread'
+    task.isolated ? '' : 'whole worker'
   ];
   return {
     id: `${task.cluster} ${task.key} ${task.node}`,

@@ -1,4 +1,4 @@
-"use strict";(self.rspackChunkcomputemesh_lab=self.rspackChunkcomputemesh_lab||[]).push([["style_index_css"],{"./node_modules/css-loader/dist/cjs.js!./style/clusters.css"(e,s,o){var t=o("./node_modules/css-loader/dist/runtime/noSourceMaps.js"),r=o.n(t),i=o("./node_modules/css-loader/dist/runtime/api.js"),a=(o.n(i))()(r());a.push([e.id,`/* The clusters table. Each cluster is a row group: its counts, and then its state. */
+"use strict";(self.rspackChunkcomputemesh_lab=self.rspackChunkcomputemesh_lab||[]).push([["style_index_css"],{"./node_modules/css-loader/dist/cjs.js!./style/clusters.css"(e,s,t){var o=t("./node_modules/css-loader/dist/runtime/noSourceMaps.js"),r=t.n(o),i=t("./node_modules/css-loader/dist/runtime/api.js"),a=(t.n(i))()(r());a.push([e.id,`/* The clusters table. Each cluster is a row group: its counts, and then its state. */
 
 .jp-Mesh-view.jp-Mesh-compactView {
   flex-grow: 0.5;
@@ -48,7 +48,7 @@
 .jp-Mesh-clusterTable summary {
   cursor: pointer;
 }
-`,""]),o.d(s,{},{A:a})},"./node_modules/css-loader/dist/cjs.js!./style/details.css"(e,s,o){var t=o("./node_modules/css-loader/dist/runtime/noSourceMaps.js"),r=o.n(t),i=o("./node_modules/css-loader/dist/runtime/api.js"),a=(o.n(i))()(r());a.push([e.id,`/* The process table, and the task and node detail pages. */
+`,""]),t.d(s,{},{A:a})},"./node_modules/css-loader/dist/cjs.js!./style/details.css"(e,s,t){var o=t("./node_modules/css-loader/dist/runtime/noSourceMaps.js"),r=t.n(o),i=t("./node_modules/css-loader/dist/runtime/api.js"),a=(t.n(i))()(r());a.push([e.id,`/* The process table, and the task and node detail pages. */
 
 .jp-Mesh-processTable {
   --metrics-width: 184px; /* the last three columns */
@@ -202,7 +202,7 @@
     padding-inline: 2px;
   }
 }
-`,""]),o.d(s,{},{A:a})},"./node_modules/css-loader/dist/cjs.js!./style/index.css"(e,s,o){var t=o("./node_modules/css-loader/dist/runtime/noSourceMaps.js"),r=o.n(t),i=o("./node_modules/css-loader/dist/runtime/api.js"),a=o.n(i),p=o("./node_modules/css-loader/dist/cjs.js!./style/table.css"),n=o("./node_modules/css-loader/dist/cjs.js!./style/views.css"),l=o("./node_modules/css-loader/dist/cjs.js!./style/map.css"),d=o("./node_modules/css-loader/dist/cjs.js!./style/details.css"),h=o("./node_modules/css-loader/dist/cjs.js!./style/jobs.css"),c=o("./node_modules/css-loader/dist/cjs.js!./style/clusters.css"),u=o("./node_modules/css-loader/dist/cjs.js!./style/libraries.css"),j=o("./node_modules/css-loader/dist/cjs.js!./style/lab.css"),m=a()(r());m.i(p.A),m.i(n.A),m.i(l.A),m.i(d.A),m.i(h.A),m.i(c.A),m.i(u.A),m.i(j.A),m.push([e.id,`/* The dashboard. All colors come from the theme, to support light, dark and high-contrast themes. */
+`,""]),t.d(s,{},{A:a})},"./node_modules/css-loader/dist/cjs.js!./style/index.css"(e,s,t){var o=t("./node_modules/css-loader/dist/runtime/noSourceMaps.js"),r=t.n(o),i=t("./node_modules/css-loader/dist/runtime/api.js"),a=t.n(i),p=t("./node_modules/css-loader/dist/cjs.js!./style/table.css"),n=t("./node_modules/css-loader/dist/cjs.js!./style/views.css"),l=t("./node_modules/css-loader/dist/cjs.js!./style/map.css"),d=t("./node_modules/css-loader/dist/cjs.js!./style/details.css"),h=t("./node_modules/css-loader/dist/cjs.js!./style/jobs.css"),c=t("./node_modules/css-loader/dist/cjs.js!./style/clusters.css"),u=t("./node_modules/css-loader/dist/cjs.js!./style/libraries.css"),j=t("./node_modules/css-loader/dist/cjs.js!./style/lab.css"),m=a()(r());m.i(p.A),m.i(n.A),m.i(l.A),m.i(d.A),m.i(h.A),m.i(c.A),m.i(u.A),m.i(j.A),m.push([e.id,`/* The dashboard. All colors come from the theme, to support light, dark and high-contrast themes. */
 
 .jp-Mesh {
   --mesh-ready: var(--jp-success-color1);
@@ -496,44 +496,150 @@
     transition: none !important;
   }
 }
-`,""]),o.d(s,{},{A:m})},"./node_modules/css-loader/dist/cjs.js!./style/jobs.css"(e,s,o){var t=o("./node_modules/css-loader/dist/runtime/noSourceMaps.js"),r=o.n(t),i=o("./node_modules/css-loader/dist/runtime/api.js"),a=(o.n(i))()(r());a.push([e.id,`/* Jobs and their stage graphs. */
+`,""]),t.d(s,{},{A:m})},"./node_modules/css-loader/dist/cjs.js!./style/jobs.css"(e,s,t){var o=t("./node_modules/css-loader/dist/runtime/noSourceMaps.js"),r=t.n(o),i=t("./node_modules/css-loader/dist/runtime/api.js"),a=(t.n(i))()(r());a.push([e.id,`/* Jobs and their stage graphs. */
 
-.jp-Mesh-job {
+.jp-Mesh-jobs {
+  container-type: inline-size;
+}
+
+.jp-Mesh-jobTable {
+  border-collapse: collapse;
+  font-variant-numeric: tabular-nums;
+  table-layout: fixed;
+  width: 100%;
+}
+
+.jp-Mesh-jobTable tbody {
   border-bottom: 1px solid var(--mesh-line);
 }
 
-.jp-Mesh-job summary {
-  cursor: pointer;
-  display: flex;
-  flex-direction: column;
-  gap: 3px;
-  padding: 9px 12px;
+.jp-Mesh-jobTable thead th,
+.jp-Mesh-job > * {
+  font-weight: 400;
+  padding: 6px 0 6px 12px;
+  text-align: left;
+  white-space: nowrap;
 }
 
-.jp-Mesh-job summary:hover {
+.jp-Mesh-jobTable thead th {
+  color: var(--mesh-muted);
+  font-size: var(--jp-ui-font-size0);
+  font-weight: 600;
+  padding-block: 4px;
+}
+
+.jp-Mesh-jobTable thead th:nth-child(2) {
+  width: 190px;
+}
+
+.jp-Mesh-jobTable thead th:nth-child(3) {
+  width: 12%;
+}
+
+.jp-Mesh-jobTable thead th:nth-child(4) {
+  width: 84px;
+}
+
+.jp-Mesh-jobTable thead th:last-child,
+.jp-Mesh-job > :last-child {
+  padding-right: 12px;
+  text-align: right;
+  width: 76px;
+}
+
+.jp-Mesh-job:hover {
   background: var(--jp-layout-color2);
 }
 
-.jp-Mesh-job summary strong {
-  color: var(--jp-ui-font-color0);
-  font-weight: 600;
+.jp-Mesh-job .jp-Mesh-name > span {
+  color: var(--mesh-muted);
+  display: inline-block;
+  width: 12px;
+}
+
+.jp-Mesh-job .jp-Mesh-subtitle {
+  margin: 0 0 0 12px;
+}
+
+.jp-Mesh-jobFailed .jp-Mesh-icon {
+  color: var(--jp-error-color1);
+}
+
+.jp-Mesh-stages > td {
+  padding: 0 0 6px 4px;
+}
+
+.jp-Mesh-stages .jp-Mesh-list > li {
+  border: 0;
+  gap: 2px;
+  padding-block: 3px;
+  position: relative;
+}
+
+.jp-Mesh-stages li > .jp-Mesh-caption {
   overflow: hidden;
   text-overflow: ellipsis;
   white-space: nowrap;
 }
 
-.jp-Mesh-job summary strong::before {
-  color: var(--mesh-muted);
-  content: '▸ ';
+/* The other jobs stay in view below a job with many stages. */
+.jp-Mesh-stages .jp-Mesh-list {
+  max-height: 55vh;
+  overflow: hidden auto;
 }
 
-.jp-Mesh-job[open] summary strong::before {
-  content: '▾ ';
+.jp-Mesh-stages .jp-Mesh-name {
+  font-weight: 400;
 }
 
-.jp-Mesh-job .jp-Mesh-list > li {
-  border: 0;
-  position: relative;
+/* With enough room, a stage takes one line. */
+@container (min-width: 640px) {
+  .jp-Mesh-stages .jp-Mesh-list > li {
+    align-items: baseline;
+    column-gap: 12px;
+    display: grid;
+    grid-template-columns: minmax(0, 5fr) minmax(0, 1.5fr) minmax(0, 7fr);
+  }
+
+  .jp-Mesh-stageTasks {
+    grid-column: 1 / -1;
+  }
+}
+
+/* Otherwise, the cells of a job wrap. */
+@container (max-width: 639px) {
+  .jp-Mesh-jobTable,
+  .jp-Mesh-jobTable tbody,
+  .jp-Mesh-stages,
+  .jp-Mesh-stages > td {
+    display: block;
+  }
+
+  .jp-Mesh-jobTable thead,
+  .jp-Mesh-job > :nth-child(4) {
+    display: none;
+  }
+
+  .jp-Mesh-job {
+    display: grid;
+    gap: 3px 8px;
+    grid-template-areas: 'name name' 'status duration' 'bar bar';
+    grid-template-columns: minmax(0, 1fr) auto;
+    padding: 7px 12px;
+  }
+
+  .jp-Mesh-jobTable .jp-Mesh-job > * {
+    padding: 0;
+    width: auto;
+  }
+
+  .jp-Mesh-job > th {
+    grid-area: name;
+  }
+
+  .jp-Mesh-job > :nth-child(3) {
+    grid-area: bar;
+  }
 }
 
 .jp-Mesh-graph {
@@ -578,7 +684,7 @@
   font-size: var(--jp-ui-font-size0);
   padding: 1px 0;
 }
-`,""]),o.d(s,{},{A:a})},"./node_modules/css-loader/dist/cjs.js!./style/lab.css"(e,s,o){var t=o("./node_modules/css-loader/dist/runtime/noSourceMaps.js"),r=o.n(t),i=o("./node_modules/css-loader/dist/runtime/api.js"),a=(o.n(i))()(r());a.push([e.id,`/* Elements outside the panel: Dask plots, the status bar item and links in notebook output. */
+`,""]),t.d(s,{},{A:a})},"./node_modules/css-loader/dist/cjs.js!./style/lab.css"(e,s,t){var o=t("./node_modules/css-loader/dist/runtime/noSourceMaps.js"),r=t.n(o),i=t("./node_modules/css-loader/dist/runtime/api.js"),a=(t.n(i))()(r());a.push([e.id,`/* Elements outside the panel: Dask plots, the status bar item and links in notebook output. */
 
 .jp-Mesh-frame {
   /* Dask plots assume a white background in every theme. */
@@ -621,7 +727,7 @@ body.lm-mod-override-cursor .jp-Mesh-frame {
   font-size: var(--jp-ui-font-size0);
   text-decoration: underline;
 }
-`,""]),o.d(s,{},{A:a})},"./node_modules/css-loader/dist/cjs.js!./style/libraries.css"(e,s,o){var t=o("./node_modules/css-loader/dist/runtime/noSourceMaps.js"),r=o.n(t),i=o("./node_modules/css-loader/dist/runtime/api.js"),a=(o.n(i))()(r());a.push([e.id,`/* The Libraries view. Its tables extend the clusters table. */
+`,""]),t.d(s,{},{A:a})},"./node_modules/css-loader/dist/cjs.js!./style/libraries.css"(e,s,t){var o=t("./node_modules/css-loader/dist/runtime/noSourceMaps.js"),r=t.n(o),i=t("./node_modules/css-loader/dist/runtime/api.js"),a=(t.n(i))()(r());a.push([e.id,`/* The Libraries view. Its tables extend the clusters table. */
 
 .jp-Mesh-libraries > * {
   max-width: 760px;
@@ -691,12 +797,7 @@ body.lm-mod-override-cursor .jp-Mesh-frame {
   min-width: 0;
   padding: 2px 6px;
 }
-
-.jp-Mesh-button.jp-Mesh-openLibraries {
-  align-self: start;
-  margin: 8px 12px;
-}
-`,""]),o.d(s,{},{A:a})},"./node_modules/css-loader/dist/cjs.js!./style/map.css"(e,s,o){var t=o("./node_modules/css-loader/dist/runtime/noSourceMaps.js"),r=o.n(t),i=o("./node_modules/css-loader/dist/runtime/api.js"),a=(o.n(i))()(r());a.push([e.id,`/* The node map. */
+`,""]),t.d(s,{},{A:a})},"./node_modules/css-loader/dist/cjs.js!./style/map.css"(e,s,t){var o=t("./node_modules/css-loader/dist/runtime/noSourceMaps.js"),r=t.n(o),i=t("./node_modules/css-loader/dist/runtime/api.js"),a=(t.n(i))()(r());a.push([e.id,`/* The node map. */
 
 .jp-Mesh-map {
   padding: 0 12px 12px;
@@ -796,7 +897,7 @@ body.lm-mod-override-cursor .jp-Mesh-frame {
   padding: 0;
   position: absolute;
 }
-`,""]),o.d(s,{},{A:a})},"./node_modules/css-loader/dist/cjs.js!./style/table.css"(e,s,o){var t=o("./node_modules/css-loader/dist/runtime/noSourceMaps.js"),r=o.n(t),i=o("./node_modules/css-loader/dist/runtime/api.js"),a=(o.n(i))()(r());a.push([e.id,`/* The node filter and table. */
+`,""]),t.d(s,{},{A:a})},"./node_modules/css-loader/dist/cjs.js!./style/table.css"(e,s,t){var o=t("./node_modules/css-loader/dist/runtime/noSourceMaps.js"),r=t.n(o),i=t("./node_modules/css-loader/dist/runtime/api.js"),a=(t.n(i))()(r());a.push([e.id,`/* The node filter and table. */
 
 /* Filter */
 
@@ -880,11 +981,26 @@ body.lm-mod-override-cursor .jp-Mesh-frame {
 }
 
 .jp-Mesh-table thead .jp-Mesh-col-load {
-  width: 90px;
+  width: 76px;
+}
+
+.jp-Mesh-table thead .jp-Mesh-col-memory {
+  width: 62px;
+}
+
+.jp-Mesh-table thead .jp-Mesh-col-memory,
+.jp-Mesh-memory {
+  font-variant-numeric: tabular-nums;
+  text-align: right;
+  white-space: nowrap;
+}
+
+.jp-Mesh-memory .jp-Mesh-caption {
+  display: block;
 }
 
 .jp-Mesh-table thead .jp-Mesh-col-tasks {
-  width: 38px;
+  width: 46px;
 }
 
 .jp-Mesh-table thead .jp-Mesh-col-tasks,
@@ -944,10 +1060,38 @@ body.lm-mod-override-cursor .jp-Mesh-frame {
   white-space: nowrap;
 }
 
-/* Keep long state labels clear of the GPU meter. */
+/* A narrow sidebar has smaller text and no load bars. */
 @container (max-width: 300px) {
   .jp-Mesh-row .jp-Mesh-state {
     font-size: var(--jp-ui-font-size0);
+  }
+
+  .jp-Mesh-row > td {
+    font-size: var(--jp-ui-font-size0);
+  }
+
+  .jp-Mesh-memory .jp-Mesh-caption {
+    font-size: inherit;
+  }
+
+  .jp-Mesh-table thead .jp-Mesh-col-load {
+    width: 40px;
+  }
+
+  .jp-Mesh-table thead .jp-Mesh-col-memory {
+    width: 52px;
+  }
+
+  .jp-Mesh-table thead .jp-Mesh-col-tasks {
+    width: 42px;
+  }
+
+  .jp-Mesh-row .jp-Mesh-bar {
+    width: 0;
+  }
+
+  .jp-Mesh-row .jp-Mesh-subtitle {
+    margin-right: -136px;
   }
 }
 
@@ -955,7 +1099,7 @@ body.lm-mod-override-cursor .jp-Mesh-frame {
 .jp-Mesh-subtitle {
   color: var(--mesh-muted);
   font-size: var(--jp-ui-font-size0);
-  margin-right: -124px;
+  margin-right: -180px;
 }
 
 .jp-Mesh-table .jp-Mesh-spacer {
@@ -1008,7 +1152,7 @@ body.lm-mod-override-cursor .jp-Mesh-frame {
 .jp-Mesh-unknown {
   color: var(--mesh-muted);
 }
-`,""]),o.d(s,{},{A:a})},"./node_modules/css-loader/dist/cjs.js!./style/views.css"(e,s,o){var t=o("./node_modules/css-loader/dist/runtime/noSourceMaps.js"),r=o.n(t),i=o("./node_modules/css-loader/dist/runtime/api.js"),a=(o.n(i))()(r());a.push([e.id,`/* Layouts and shared components. */
+`,""]),t.d(s,{},{A:a})},"./node_modules/css-loader/dist/cjs.js!./style/views.css"(e,s,t){var o=t("./node_modules/css-loader/dist/runtime/noSourceMaps.js"),r=t.n(o),i=t("./node_modules/css-loader/dist/runtime/api.js"),a=(t.n(i))()(r());a.push([e.id,`/* Layouts and shared components. */
 
 .jp-Mesh-view {
   display: flex;
@@ -1163,6 +1307,27 @@ body.lm-mod-override-cursor .jp-Mesh-frame {
   content: '✕ ';
 }
 
+/* Failures */
+
+.jp-Mesh-failure .jp-Mesh-failed {
+  flex: none;
+  margin-right: auto;
+}
+
+.jp-Mesh .jp-Mesh-failure code {
+  font-size: var(--jp-ui-font-size0);
+  padding: 3px 6px;
+}
+
+.jp-Mesh-failure summary {
+  cursor: pointer;
+}
+
+.jp-Mesh-attempt {
+  font-size: var(--jp-ui-font-size0);
+  padding: 4px 0 0 12px;
+}
+
 /* Detail pages and savings */
 
 .jp-Mesh-back {
@@ -1298,6 +1463,19 @@ body.lm-mod-override-cursor .jp-Mesh-frame {
   border-left: 0;
 }
 
+.jp-Mesh-wide > .jp-Mesh-main {
+  flex-grow: 2.5;
+}
+
+.jp-Mesh-wide > :not(.jp-Mesh-main) {
+  min-width: 290px;
+}
+
+.jp-Mesh-pages {
+  border-top: 1px solid var(--mesh-line);
+  padding: 8px 12px;
+}
+
 .jp-Mesh-wide .jp-Mesh-column {
   color: var(--jp-ui-font-color0);
   font-size: var(--jp-ui-font-size2);
@@ -1321,4 +1499,4 @@ body.lm-mod-override-cursor .jp-Mesh-frame {
     flex: 1 1 0;
   }
 }
-`,""]),o.d(s,{},{A:a})},"./node_modules/css-loader/dist/runtime/api.js"(e){e.exports=function(e){var s=[];return s.toString=function(){return this.map(function(s){var o="",t=void 0!==s[5];return s[4]&&(o+="@supports (".concat(s[4],") {")),s[2]&&(o+="@media ".concat(s[2]," {")),t&&(o+="@layer".concat(s[5].length>0?" ".concat(s[5]):""," {")),o+=e(s),t&&(o+="}"),s[2]&&(o+="}"),s[4]&&(o+="}"),o}).join("")},s.i=function(e,o,t,r,i){"string"==typeof e&&(e=[[null,e,void 0]]);var a={};if(t)for(var p=0;p<this.length;p++){var n=this[p][0];null!=n&&(a[n]=!0)}for(var l=0;l<e.length;l++){var d=[].concat(e[l]);t&&a[d[0]]||(void 0!==i&&(void 0===d[5]||(d[1]="@layer".concat(d[5].length>0?" ".concat(d[5]):""," {").concat(d[1],"}")),d[5]=i),o&&(d[2]&&(d[1]="@media ".concat(d[2]," {").concat(d[1],"}")),d[2]=o),r&&(d[4]?(d[1]="@supports (".concat(d[4],") {").concat(d[1],"}"),d[4]=r):d[4]="".concat(r)),s.push(d))}},s}},"./node_modules/css-loader/dist/runtime/noSourceMaps.js"(e){e.exports=function(e){return e[1]}},"./style/index.css"(e,s,o){o.r(s);var t=o("./node_modules/style-loader/dist/runtime/injectStylesIntoStyleTag.js"),r=o.n(t),i=o("./node_modules/style-loader/dist/runtime/styleDomAPI.js"),a=o.n(i),p=o("./node_modules/style-loader/dist/runtime/insertBySelector.js"),n=o.n(p),l=o("./node_modules/style-loader/dist/runtime/setAttributesWithoutAttributes.js"),d=o.n(l),h=o("./node_modules/style-loader/dist/runtime/insertStyleElement.js"),c=o.n(h),u=o("./node_modules/style-loader/dist/runtime/styleTagTransform.js"),j=o.n(u),m=o("./node_modules/css-loader/dist/cjs.js!./style/index.css"),f={};f.styleTagTransform=j(),f.setAttributes=d(),f.insert=n().bind(null,"head"),f.domAPI=a(),f.insertStyleElement=c(),r()(m.A,f);let x=m.A&&m.A.locals?m.A.locals:void 0;o.d(s,{},{default:x})},"./node_modules/style-loader/dist/runtime/injectStylesIntoStyleTag.js"(e){var s=[];function o(e){for(var o=-1,t=0;t<s.length;t++)if(s[t].identifier===e){o=t;break}return o}function t(e,t){for(var r={},i=[],a=0;a<e.length;a++){var p=e[a],n=t.base?p[0]+t.base:p[0],l=r[n]||0,d="".concat(n," ").concat(l);r[n]=l+1;var h=o(d),c={css:p[1],media:p[2],sourceMap:p[3],supports:p[4],layer:p[5]};if(-1!==h)s[h].references++,s[h].updater(c);else{var u=function(e,s){var o=s.domAPI(s);return o.update(e),function(s){s?(s.css!==e.css||s.media!==e.media||s.sourceMap!==e.sourceMap||s.supports!==e.supports||s.layer!==e.layer)&&o.update(e=s):o.remove()}}(c,t);t.byIndex=a,s.splice(a,0,{identifier:d,updater:u,references:1})}i.push(d)}return i}e.exports=function(e,r){var i=t(e=e||[],r=r||{});return function(e){e=e||[];for(var a=0;a<i.length;a++){var p=o(i[a]);s[p].references--}for(var n=t(e,r),l=0;l<i.length;l++){var d=o(i[l]);0===s[d].references&&(s[d].updater(),s.splice(d,1))}i=n}}},"./node_modules/style-loader/dist/runtime/insertBySelector.js"(e){var s={};e.exports=function(e,o){var t=function(e){if(void 0===s[e]){var o=document.querySelector(e);if(window.HTMLIFrameElement&&o instanceof window.HTMLIFrameElement)try{o=o.contentDocument.head}catch(e){o=null}s[e]=o}return s[e]}(e);if(!t)throw Error("Couldn't find a style target. This probably means that the value for the 'insert' parameter is invalid.");t.appendChild(o)}},"./node_modules/style-loader/dist/runtime/insertStyleElement.js"(e){e.exports=function(e){var s=document.createElement("style");return e.setAttributes(s,e.attributes),e.insert(s,e.options),s}},"./node_modules/style-loader/dist/runtime/setAttributesWithoutAttributes.js"(e,s,o){e.exports=function(e){var s=o.nc;s&&e.setAttribute("nonce",s)}},"./node_modules/style-loader/dist/runtime/styleDomAPI.js"(e){e.exports=function(e){if("u"<typeof document)return{update:function(){},remove:function(){}};var s=e.insertStyleElement(e);return{update:function(o){var t,r,i;t="",o.supports&&(t+="@supports (".concat(o.supports,") {")),o.media&&(t+="@media ".concat(o.media," {")),(r=void 0!==o.layer)&&(t+="@layer".concat(o.layer.length>0?" ".concat(o.layer):""," {")),t+=o.css,r&&(t+="}"),o.media&&(t+="}"),o.supports&&(t+="}"),(i=o.sourceMap)&&"u">typeof btoa&&(t+="\n/*# sourceMappingURL=data:application/json;base64,".concat(btoa(unescape(encodeURIComponent(JSON.stringify(i))))," */")),e.styleTagTransform(t,s,e.options)},remove:function(){var e;null===(e=s).parentNode||e.parentNode.removeChild(e)}}}},"./node_modules/style-loader/dist/runtime/styleTagTransform.js"(e){e.exports=function(e,s){if(s.styleSheet)s.styleSheet.cssText=e;else{for(;s.firstChild;)s.removeChild(s.firstChild);s.appendChild(document.createTextNode(e))}}}}]);
+`,""]),t.d(s,{},{A:a})},"./node_modules/css-loader/dist/runtime/api.js"(e){e.exports=function(e){var s=[];return s.toString=function(){return this.map(function(s){var t="",o=void 0!==s[5];return s[4]&&(t+="@supports (".concat(s[4],") {")),s[2]&&(t+="@media ".concat(s[2]," {")),o&&(t+="@layer".concat(s[5].length>0?" ".concat(s[5]):""," {")),t+=e(s),o&&(t+="}"),s[2]&&(t+="}"),s[4]&&(t+="}"),t}).join("")},s.i=function(e,t,o,r,i){"string"==typeof e&&(e=[[null,e,void 0]]);var a={};if(o)for(var p=0;p<this.length;p++){var n=this[p][0];null!=n&&(a[n]=!0)}for(var l=0;l<e.length;l++){var d=[].concat(e[l]);o&&a[d[0]]||(void 0!==i&&(void 0===d[5]||(d[1]="@layer".concat(d[5].length>0?" ".concat(d[5]):""," {").concat(d[1],"}")),d[5]=i),t&&(d[2]&&(d[1]="@media ".concat(d[2]," {").concat(d[1],"}")),d[2]=t),r&&(d[4]?(d[1]="@supports (".concat(d[4],") {").concat(d[1],"}"),d[4]=r):d[4]="".concat(r)),s.push(d))}},s}},"./node_modules/css-loader/dist/runtime/noSourceMaps.js"(e){e.exports=function(e){return e[1]}},"./style/index.css"(e,s,t){t.r(s);var o=t("./node_modules/style-loader/dist/runtime/injectStylesIntoStyleTag.js"),r=t.n(o),i=t("./node_modules/style-loader/dist/runtime/styleDomAPI.js"),a=t.n(i),p=t("./node_modules/style-loader/dist/runtime/insertBySelector.js"),n=t.n(p),l=t("./node_modules/style-loader/dist/runtime/setAttributesWithoutAttributes.js"),d=t.n(l),h=t("./node_modules/style-loader/dist/runtime/insertStyleElement.js"),c=t.n(h),u=t("./node_modules/style-loader/dist/runtime/styleTagTransform.js"),j=t.n(u),m=t("./node_modules/css-loader/dist/cjs.js!./style/index.css"),x={};x.styleTagTransform=j(),x.setAttributes=d(),x.insert=n().bind(null,"head"),x.domAPI=a(),x.insertStyleElement=c(),r()(m.A,x);let b=m.A&&m.A.locals?m.A.locals:void 0;t.d(s,{},{default:b})},"./node_modules/style-loader/dist/runtime/injectStylesIntoStyleTag.js"(e){var s=[];function t(e){for(var t=-1,o=0;o<s.length;o++)if(s[o].identifier===e){t=o;break}return t}function o(e,o){for(var r={},i=[],a=0;a<e.length;a++){var p=e[a],n=o.base?p[0]+o.base:p[0],l=r[n]||0,d="".concat(n," ").concat(l);r[n]=l+1;var h=t(d),c={css:p[1],media:p[2],sourceMap:p[3],supports:p[4],layer:p[5]};if(-1!==h)s[h].references++,s[h].updater(c);else{var u=function(e,s){var t=s.domAPI(s);return t.update(e),function(s){s?(s.css!==e.css||s.media!==e.media||s.sourceMap!==e.sourceMap||s.supports!==e.supports||s.layer!==e.layer)&&t.update(e=s):t.remove()}}(c,o);o.byIndex=a,s.splice(a,0,{identifier:d,updater:u,references:1})}i.push(d)}return i}e.exports=function(e,r){var i=o(e=e||[],r=r||{});return function(e){e=e||[];for(var a=0;a<i.length;a++){var p=t(i[a]);s[p].references--}for(var n=o(e,r),l=0;l<i.length;l++){var d=t(i[l]);0===s[d].references&&(s[d].updater(),s.splice(d,1))}i=n}}},"./node_modules/style-loader/dist/runtime/insertBySelector.js"(e){var s={};e.exports=function(e,t){var o=function(e){if(void 0===s[e]){var t=document.querySelector(e);if(window.HTMLIFrameElement&&t instanceof window.HTMLIFrameElement)try{t=t.contentDocument.head}catch(e){t=null}s[e]=t}return s[e]}(e);if(!o)throw Error("Couldn't find a style target. This probably means that the value for the 'insert' parameter is invalid.");o.appendChild(t)}},"./node_modules/style-loader/dist/runtime/insertStyleElement.js"(e){e.exports=function(e){var s=document.createElement("style");return e.setAttributes(s,e.attributes),e.insert(s,e.options),s}},"./node_modules/style-loader/dist/runtime/setAttributesWithoutAttributes.js"(e,s,t){e.exports=function(e){var s=t.nc;s&&e.setAttribute("nonce",s)}},"./node_modules/style-loader/dist/runtime/styleDomAPI.js"(e){e.exports=function(e){if("u"<typeof document)return{update:function(){},remove:function(){}};var s=e.insertStyleElement(e);return{update:function(t){var o,r,i;o="",t.supports&&(o+="@supports (".concat(t.supports,") {")),t.media&&(o+="@media ".concat(t.media," {")),(r=void 0!==t.layer)&&(o+="@layer".concat(t.layer.length>0?" ".concat(t.layer):""," {")),o+=t.css,r&&(o+="}"),t.media&&(o+="}"),t.supports&&(o+="}"),(i=t.sourceMap)&&"u">typeof btoa&&(o+="\n/*# sourceMappingURL=data:application/json;base64,".concat(btoa(unescape(encodeURIComponent(JSON.stringify(i))))," */")),e.styleTagTransform(o,s,e.options)},remove:function(){var e;null===(e=s).parentNode||e.parentNode.removeChild(e)}}}},"./node_modules/style-loader/dist/runtime/styleTagTransform.js"(e){e.exports=function(e,s){if(s.styleSheet)s.styleSheet.cssText=e;else{for(;s.firstChild;)s.removeChild(s.firstChild);s.appendChild(document.createTextNode(e))}}}}]);
