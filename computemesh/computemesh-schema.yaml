@@ -122,6 +122,7 @@ properties:
           client-grace-period:
             description: >-
               Time for which a scheduler keeps the tasks, results and output of a client that is asleep or offline.
+              Access to its workspace waits for the same time.
             type: [string, number]
             format: duration
             minimum: 0
@@ -131,11 +132,6 @@ properties:
             type: [string, number]
             format: duration
             exclusiveMinimum: 0
-          client-grace-period:
-            description: Time for which a cluster waits for an unreachable client.
-            type: [string, number]
-            format: duration
-            minimum: 0
           scheduler-memory:
             description: >-
               Memory limit of each scheduler. A scheduler that exceeds it is restarted. It also applies to each

@@ -25,7 +25,6 @@ computemesh:
     grace-period: 2 minutes
     client-grace-period: 1 hour
     certificate-lifetime: 1 day
-    client-grace-period: 1 hour
     scheduler-memory: 4 GB
     allow-unsandboxed: false
   pools: {}

@@ -46,8 +46,9 @@ class SavedProcessState:
         sys.stdin, sys.stdout, sys.stderr = self.streams
         _reseed_global_generators()
         _reset_libraries()
-        with contextlib.suppress(OSError):
-            os.chdir(self.cwd)
+        if _get_cwd() != self.cwd:  # On a workspace mount, changing the directory is slow.
+            with contextlib.suppress(OSError):
+                os.chdir(self.cwd)
         os.umask(self.umask)
         if threading.current_thread() is threading.main_thread():
             signal.setitimer(signal.ITIMER_REAL, 0)  # Cancel an alarm that the task left pending.
@@ -87,6 +88,13 @@ def _reset_libraries() -> None:
         multiprocessing.set_start_method(None, force=True)  # A second call by a task would raise an error.
     if (pyplot := sys.modules.get("matplotlib.pyplot")) is not None and pyplot.get_fignums():
         pyplot.close("all")  # The next task would draw into an open figure.
+
+
+def _get_cwd() -> str:
+    try:
+        return os.getcwd()  # noqa: PTH109 - this runs for each task
+    except OSError:  # The task has removed its directory.
+        return ""
 
 
 def _raw_environment() -> dict[Any, Any]:

@@ -137,6 +137,7 @@ class MeshClient(Client):
         if self._session is not None and not self.asynchronous:  # An installation would block the event loop.
             self._session.update_environment()
             self.send_env_vars()
+            expr = dask_compat.materialize_parquet_reads(expr)
         return super()._graph_to_futures(wrap_graph(expr), *args, **kwargs)  # type: ignore[no-untyped-call]
 
     def _get_computation_code(  # type: ignore[override]  # Dask calls this static method only on instances.

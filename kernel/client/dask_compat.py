@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from typing import TYPE_CHECKING, Any
+
+from dask._expr import Expr, LLGExpr
 
 from computemesh.net.resumable import ResumableComm
 
@@ -46,6 +49,28 @@ def inherit_default_config(old: Client, new: Client) -> None:
     """
     if hasattr(old, "_set_config") and hasattr(new, "_set_config"):
         old._set_config, new._set_config = new._set_config, old._set_config
+
+
+def materialize_parquet_reads(expr: Expr) -> Expr:
+    """Build the graph of an expression here if it reads Parquet files.
+
+    Dask builds graphs on the scheduler, and can read the files' metadata for that. The scheduler has neither the
+    workspace nor the user's credentials.
+    """
+    if (parquet := sys.modules.get("dask.dataframe.dask_expr.io.parquet")) is None:
+        return expr
+    seen: set[str] = set()
+    pending: list[object] = [expr]
+    while pending:  # `Expr.walk` does not enter fused expressions.
+        item = pending.pop()
+        if isinstance(item, parquet.ReadParquet) and not expr.__dask_annotations__():
+            return LLGExpr(expr.__dask_graph__())
+        if isinstance(item, Expr) and item._name not in seen:
+            seen.add(item._name)
+            pending += item.operands
+        elif isinstance(item, list) and item and isinstance(item[0], Expr):
+            pending += item
+    return expr
 
 
 def call_scheduler(client: Client, operation: str, /, **kwargs: object) -> Any:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 from distributed.client import SourceCode
 
+from computemesh.kernel.client.env_forwarding import redact
 from computemesh.kernel.remote.context import get_shell
 from computemesh.models.jobs import CELL_FILENAME_PREFIX, MAX_DEFINITIONS, FunctionDefinition
 
@@ -87,7 +88,7 @@ class DefinitionReporter:
             if "def " in text or "lambda" in text
             for definition in find_definitions(_to_python(shell, text), number)
         ]
-        return [SourceCode(item.source, item.line, 0, item.filename) for item in definitions[-MAX_DEFINITIONS:]]
+        return [SourceCode(redact(item.source), item.line, 0, item.filename) for item in definitions[-MAX_DEFINITIONS:]]
 
 
 def _to_python(shell: InteractiveShell, text: str) -> str:

@@ -28,7 +28,7 @@ def csv_single_file():
 
 
 def csv_compressed():
-    table.to_csv("in.csv.gz", index=False)
+    table.to_csv("in.csv.gz", index=False, compression={"method": "gzip", "mtime": 0})
     len(dd.read_csv("in.csv.gz", blocksize=None)), float(dask.delayed(pd.read_csv)("in.csv.gz").y.sum().compute())
 
 
