@@ -19,12 +19,13 @@ from pathlib import Path
 import dask.config
 from distributed import Client
 
-from benchmarks._lan import DRIVER, Cluster, MeshCluster, start_cluster
+from benchmarks._lan import Cluster, MeshCluster, start_cluster
 from benchmarks._mesh import time_call
 from benchmarks.result import Direction, Result, median, min_max
 from computemesh.kernel.workspace.files import TIMESTAMP_RESOLUTION
 from computemesh.security.certificates import Role
 from computemesh.security.cluster_authority import ClusterAuthority
+from computemesh.testing.harness import DRIVER
 from computemesh.testing.relay import LinkConditions
 
 GOAL = 0.5

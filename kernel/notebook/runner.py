@@ -99,7 +99,7 @@ class _ReportingClient(NotebookClient):
         command = self.km.kernel_spec.argv
         # With the extension, the notebook's Dask code uses the cluster instead of this node's threads.
         if os.environ.get(CREDENTIALS_VARIABLE) and "ipykernel_launcher" in command and EXTENSION_OPTION not in command:
-            self.extra_arguments = [*self.extra_arguments, EXTENSION_OPTION]
+            self.extra_arguments.append(EXTENSION_OPTION)
         if in_own_process():
             self.km.provisioner = ForkProvisioner(
                 kernel_id=self.km.kernel_id, kernel_spec=self.km.kernel_spec, parent=self.km

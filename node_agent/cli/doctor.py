@@ -41,7 +41,8 @@ def doctor(install: bool, enable: bool, users: tuple[str, ...], key: str, disabl
         if enable or disable:
             _configure_service(enable, users, key)
         else:
-            _check_workspaces(install)
+            if sys.platform == "linux":
+                _check_workspaces(install)
             _check_migration(install)
     except MigrationError as error:
         summary = "Cannot configure the migration service" if enable or disable else "Migration is not available"
@@ -71,7 +72,7 @@ def _check_workspaces(install: bool) -> None:
     from computemesh.node_agent.resources.sandbox import select_sandbox
     from computemesh.node_agent.workspace import mount
 
-    if install and sys.platform == "linux" and not mount.find_fuse_library():
+    if install and not mount.find_fuse_library():
         _install_fuse()
     with tempfile.TemporaryDirectory(prefix="computemesh-doctor-") as home:
         reason = mount.probe_mount(select_sandbox(Path(home), 2**30))

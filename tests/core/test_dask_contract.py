@@ -75,10 +75,14 @@ FUNCTIONS = {
 """Parameter names by qualified name."""
 
 ATTRIBUTES = (
+    "dask._expr.Expr",
+    "dask._expr.Expr._name",
+    "dask._expr.LLGExpr",
     "dask._task_spec.Alias",
     "dask._task_spec.DataNode",
     "dask._task_spec.GraphNode",
     "dask._task_spec.NestedContainer",
+    "distributed.Client.__new__",
     "distributed.Client._event_handlers",
     "distributed.Client._set_config",
     "distributed.Client._timeout",

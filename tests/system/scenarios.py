@@ -62,7 +62,8 @@ def shuffle_and_merge():
     table.to_parquet("left.parquet")
     table.groupby("key").y.mean().rename("mean").reset_index().to_csv("right.csv", index=False)
     merged = dd.read_parquet("left.parquet").repartition(npartitions=4).merge(dd.read_csv("right.csv"), on="key")
-    merged.set_index("x").loc[500:503].compute()["mean"].round(6).tolist()
+    sizes = dd.read_parquet("left.parquet").repartition(npartitions=4).shuffle("key").groupby("key").size()
+    merged.compute().sort_values("x")["mean"][500:504].round(6).tolist(), sizes.compute().sort_index().to_dict()
 
 
 def json_lines():

@@ -59,16 +59,17 @@ def compare(directories: pytest.TempPathFactory, python: Path | None, **variable
         yield Comparison(project, local, mesh)
 
 
+@pytest.fixture(scope="class")
+def comparison(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Comparison]:
+    python = install_environment(capture_subset(*PACKAGES), tmp_path_factory.mktemp("venv"))
+    install = ["pip", "install", "--quiet", "--compile-bytecode", "-p", python, "--group", "scenarios"]
+    subprocess.run([uv.find_uv_bin(), *install, "--constraints", "requirements.lock"], cwd=REPOSITORY, check=True)
+    with compare(tmp_path_factory, python) as comparison:
+        yield comparison
+
+
 @pytest.mark.workspace
 class TestBareNodes:
-    @pytest.fixture(scope="class")
-    def comparison(self, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Comparison]:
-        python = install_environment(capture_subset(*PACKAGES), tmp_path_factory.mktemp("venv"))
-        install = ["pip", "install", "--quiet", "--compile-bytecode", "-p", python, "--group", "scenarios"]
-        subprocess.run([uv.find_uv_bin(), *install, "--constraints", "requirements.lock"], cwd=REPOSITORY, check=True)
-        with compare(tmp_path_factory, python) as comparison:
-            yield comparison
-
     @pytest.mark.parametrize("name", SCENARIOS)
     def test_scenario(self, comparison, name):
         comparison.check(name)

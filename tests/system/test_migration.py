@@ -246,7 +246,8 @@ def test_migration_with_workspace(lan: MeshHarness, tmp_path: Path):
     command = [*lan.python("driver"), "-c", WORKSPACE_SCRIPT, str(lan.shared)]
     with subprocess.Popen(command, cwd=tmp_path, env={**os.environ, **get_variables(lan.get_home("alice"))}) as client:
         try:
-            token = wait_for(lambda: (tmp_path / "before.txt").read_text(), "the task's first file")
+            wait_for((tmp_path / "before.txt").exists, "the first file")
+            token = (tmp_path / "before.txt").read_text()
             placement = lan.api.get("/v1/placements?count=1")[0]
             lan.api.post(f"/v1/nodes/{placement['node']}/drain", {"timeout": DEFAULT_TIMEOUT}, timeout=DEFAULT_TIMEOUT)
             migration = wait_for(lambda: get_migrations(lan, placement["key"]), "the migration")[0]
