@@ -246,16 +246,17 @@ def test_migration_with_workspace(lan: MeshHarness, tmp_path: Path):
     command = [*lan.python("driver"), "-c", WORKSPACE_SCRIPT, str(lan.shared)]
     with subprocess.Popen(command, cwd=tmp_path, env={**os.environ, **get_variables(lan.get_home("alice"))}) as client:
         try:
-            wait_for((tmp_path / "before.txt").exists, "the first file")
+            wait_for(lambda: (tmp_path / "before.txt").exists() or client.poll() is not None, "the first file")
             token = (tmp_path / "before.txt").read_text()
             placement = lan.api.get("/v1/placements?count=1")[0]
             lan.api.post(f"/v1/nodes/{placement['node']}/drain", {"timeout": DEFAULT_TIMEOUT}, timeout=DEFAULT_TIMEOUT)
-            migration = wait_for(lambda: get_migrations(lan, placement["key"]), "the migration")[0]
+            wait_for(lambda: get_migrations(lan, placement["key"]), "the migration")
+            target = lan.get_home(lan.api.post("/v1/task", {"key": placement["key"]})["attempts"][-1]["node"]) / "node"
             (lan.shared / "workspace.migrated").touch()
             wait_for((lan.shared / "workspace.open").exists, "the open file")
-            send_command(lan.get_home(migration["target"]) / "node", "pause")
+            send_command(target, "pause")
             wait_for(lambda: f"workspace file {tmp_path}/after.txt open" in str(lan.events()), "the refusal")
-            send_command(lan.get_home(migration["target"]) / "node", "resume")
+            send_command(target, "resume")
             (lan.shared / "workspace.refused").touch()
             assert client.wait(DEFAULT_TIMEOUT) == 0
         finally:

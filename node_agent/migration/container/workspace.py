@@ -102,7 +102,7 @@ def _main() -> None:
     container = msgspec.json.decode(sys.stdin.buffer.read(), type=ContainerConfig)
     # The container's files belong to the user, so all code is loaded first.
     filesystem.load_library(find_fuse_library())
-    for module in ("encodings.idna", "concurrent.futures.thread"):
+    for module in ("encodings.idna", "concurrent.futures.thread", "resource"):
         import_module(module)
     sys.path.clear()
     # The server keeps the helper's PID namespace, in which the kernel identifies the callers.
