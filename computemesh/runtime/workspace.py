@@ -114,7 +114,7 @@ def enter_workspace(is_worker: bool = False) -> None:
 
 
 def _list_node_directories() -> tuple[str, ...]:
-    paths = [sys.prefix, sys.base_prefix, *sys.path, tempfile.gettempdir(), os.environ.get("HOME", "")]
+    paths = [sys.prefix, sys.base_prefix, tempfile.gettempdir(), os.environ.get("HOME", "")]
     paths += [os.environ.get(CREDENTIALS_VARIABLE, ""), *os.environ.get("PATH", "").split(os.pathsep)]
     return (*SYSTEM_TREES, *(os.path.normpath(path) for path in paths if path.startswith("/") and path != "/"))
 
@@ -200,6 +200,9 @@ class PathGuard:
                     os.stat(path)  # noqa: PTH116 - the wrapper raises the errors that `glob.glob` would ignore
             return
         if not path or f"{path}/".startswith(self._node_prefixes) or _is_incidental(path, use):
+            return
+        # The module search path changes with each task, and can name directories that this process lacks.
+        if directory is None and is_inside(path, (entry for entry in map(str, sys.path) if entry.strip("/"))):
             return
         try:
             conflict = self._refers_to_client(path, use, in_workspace=directory is not None)
