@@ -231,8 +231,9 @@ def work(shared):
     token = os.urandom(8).hex()
     Path("before.txt").write_text(token)
     wait("workspace.migrated")
-    with open("after.txt", "w") as file:
-        file.write(token + Path("in.txt").read_text())
+    Path("after.txt").write_text(token + Path("in.txt").read_text())
+    with open("open.txt", "w") as file:
+        file.write(token)
         Path(shared, "workspace.open").touch()
         wait("workspace.refused")
 
@@ -254,11 +255,12 @@ def test_migration_with_workspace(lan: MeshHarness, tmp_path: Path):
             target = lan.get_home(lan.api.post("/v1/task", {"key": placement["key"]})["attempts"][-1]["node"]) / "node"
             (lan.shared / "workspace.migrated").touch()
             wait_for((lan.shared / "workspace.open").exists, "the open file")
+            assert (tmp_path / "after.txt").read_text() == f"{token} input"
             send_command(target, "pause")
-            wait_for(lambda: f"workspace file {tmp_path}/after.txt open" in str(lan.events()), "the refusal")
-            send_command(target, "resume")
+            wait_for(lambda: f"workspace file {tmp_path}/open.txt open" in str(lan.events()), "the refusal")
+            wait_for(lambda: (tmp_path / "before.txt").read_text() != token, "the restart on another node")
             (lan.shared / "workspace.refused").touch()
             assert client.wait(DEFAULT_TIMEOUT) == 0
         finally:
             client.kill()
-    assert (tmp_path / "after.txt").read_text() == f"{token} input"
+    assert (tmp_path / "open.txt").read_text() == (tmp_path / "before.txt").read_text()
