@@ -53,7 +53,7 @@ def wait_for_packages(monkeypatch, *responses: ClusterInfo) -> ClusterInfo:
     driver = Mock(**{"start_cluster.return_value": REQUESTED, "cluster.side_effect": responses})
     monkeypatch.setattr(ClusterSession, "driver", driver)
     session = object.__new__(ClusterSession)
-    session.name = ""
+    session.name, session.workspace = "", None
     return session._wait_for_environment(Mock(), REQUESTED, Mock())
 
 

@@ -182,8 +182,8 @@ async def test_adoption_loses_no_output(cluster: MigratableCluster, tmp_path_fac
 
 @pytest.mark.parametrize(("adopted", "cpu"), [(False, 0.1), (True, 2.5)])
 def test_restored_process_reports_own_cpu_clock(adopted: bool, cpu: float) -> None:
-    stats = {"cpu": 0.1, "process_cpu": 2.5, "peak_memory": 1, "reusable": False, "preload_deferred": False}
-    process, executor, attempt = Mock(), Mock(), TaskAttempt("a", None)
+    stats = {"cpu": 0.1, "process_cpu": 2.5, "peak_memory": 1, "reusable": False, "preload": []}
+    process, executor, attempt = Mock(), Mock(), TaskAttempt("a", None, False)
     process.read.return_value = Mock(kind=FrameKind.INTERRUPTED, parts=[json.dumps(stats).encode(), b""])
     attempt.adopted_process = "m-1" * adopted
     ProcessExecutor._read_frames(executor, attempt, process, 0.0)
