@@ -66,7 +66,7 @@ class ResumableComm(Comm):
         self.transport: Comm | None = None
         self.received = self.backlog = 0
         self.loss_reason = ""
-        self.responsive_at = time.time()  # The monotonic clock stands still while a laptop sleeps.
+        self.responsive_at = time.time()  # The monotonic clock does not advance while a laptop sleeps.
         self._ended = False
         self._unacknowledged: deque[_Message] = deque()
         self._acknowledged = 0
