@@ -242,7 +242,9 @@ def pytorch_data_loader():
             def __getitem__(self, index):
                 return np.load(f"samples/{index}.npy")
 
-        sums = [float(batch.sum()) for batch in torch.utils.data.DataLoader(Samples(), batch_size=2, num_workers=2)]
+        # A worker of a LocalCluster would spawn the processes, which cannot import a class of the notebook.
+        loader = torch.utils.data.DataLoader(Samples(), batch_size=2, num_workers=2, multiprocessing_context="fork")
+        sums = [float(batch.sum()) for batch in loader]
         torch.save(sums, "sums.pt")
         return torch.load("sums.pt")
 
