@@ -7,9 +7,9 @@ from dataclasses import replace
 
 from computemesh.exceptions import ConfigurationError
 from computemesh.models.environment import EnvironmentSpec, Package
+from computemesh.storage.content import SHA256
 
 MAX_PACKAGES = 3000
-SHA256 = re.compile(r"[0-9a-f]{64}")
 _PYTHON = re.compile(r"3\.[0-9]{1,2}")
 _PLATFORM = re.compile(r"[\w.-]{0,64}", re.ASCII)
 _NAME = re.compile(r"(?=.{1,128}\Z)[a-z0-9]+(-[a-z0-9]+)*")

@@ -10,11 +10,12 @@ from tornado import http1connection, iostream, web
 
 from computemesh.driver.api.base import ApiHandler
 from computemesh.driver.api.server import ClientStream
-from computemesh.driver.environments.wheels import MIN_CHARGED_SIZE, WheelStore, WheelUpload
+from computemesh.driver.environments.wheels import WheelStore
 from computemesh.environments.compatibility import MAX_PACKAGES
 from computemesh.environments.transfer import CHUNK_SIZE
 from computemesh.exceptions import RequestRejectedError
 from computemesh.security.certificates import Role
+from computemesh.storage.content import MIN_CHARGED_SIZE, Upload
 
 UPLOAD_TIMEOUT = 6 * 3600.0  # seconds
 
@@ -42,7 +43,7 @@ class WheelUploadHandler(ApiHandler):
 
     SUPPORTED_METHODS = ("PUT",)
     wheels: WheelStore
-    _upload: WheelUpload | None = None
+    _upload: Upload | None = None
     _error: OSError | None = None
 
     def prepare(self) -> None:
@@ -71,7 +72,7 @@ class WheelUploadHandler(ApiHandler):
         if self._upload is None or self._error is not None:
             raise RequestRejectedError(f"The driver cannot store the wheel: {self._error}. Tell an administrator.", 507)
         self.auth.authenticate(self.peer)  # The user may have been revoked during the upload.
-        self._upload.commit()
+        self.wheels.commit(self._upload)
         self.write_json({"sha256": sha256}, 201)
 
     def on_finish(self) -> None:

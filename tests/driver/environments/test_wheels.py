@@ -126,11 +126,11 @@ async def test_interrupted_upload_frees_its_room(mesh, tmp_path):
     with dask.config.set({"computemesh.environments.upload-limit": SIZE}):
         _, writer = await asyncio.open_connection(host, port, ssl=mesh.ada.client_context([Role.DRIVER]))
         writer.write(f"PUT /v1/wheels/{'0' * 64} HTTP/1.1\r\nHost: a\r\nContent-Length: {SIZE}\r\n\r\npart".encode())
-        await async_wait_for(lambda: list(tmp_path.glob("wheels/incomplete/*")), "the upload to start")
+        await async_wait_for(lambda: list(tmp_path.glob("wheels/*/incomplete/*")), "the upload to start")
         with pytest.raises(RequestRejectedError, match="upload-limit"):
             await upload(mesh, "alpha")
         writer.transport.abort()
-        await async_wait_for(lambda: not list(tmp_path.glob("wheels/incomplete/*")), "the upload to end")
+        await async_wait_for(lambda: not list(tmp_path.glob("wheels/*/incomplete/*")), "the upload to end")
         await upload(mesh, "alpha")
 
 
@@ -142,7 +142,7 @@ async def test_revocation_during_upload(mesh, tmp_path):
     digest = hashlib.sha256(b"ab").hexdigest()
     reader, writer = await asyncio.open_connection(host, port, ssl=mesh.ada.client_context([Role.DRIVER]))
     writer.write(f"PUT /v1/wheels/{digest} HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\n\r\na".encode())
-    await async_wait_for(lambda: list(tmp_path.glob("wheels/incomplete/*")), "the upload to start")
+    await async_wait_for(lambda: list(tmp_path.glob("wheels/*/incomplete/*")), "the upload to start")
     mesh.auth.authenticate = revoked
     writer.write(b"b")
     assert (await reader.readline()).startswith(b"HTTP/1.1 401")
