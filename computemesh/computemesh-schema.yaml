@@ -460,6 +460,9 @@ properties:
           protect-sources:
             description: Whether existing source files and notebooks are read-only for tasks.
             type: boolean
+          staging-limit:
+            description: Total size of the files that are copied for named jobs and for nodes that cannot mount the workspace. Smaller files come first.
+            type: [string, integer]
       checkpoints:
         description: >-
           Storage of checkpoints (`mesh.checkpoint`, `mesh.resume`) and process snapshots, read on each node.

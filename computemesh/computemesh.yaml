@@ -99,6 +99,7 @@ computemesh:
     read-only: false
     exclude: []
     protect-sources: true
+    staging-limit: 250 MB
   checkpoints:
     url: ""
     quota: 2 GB

@@ -34,7 +34,7 @@ from computemesh.environments.pytorch import is_pytorch
 from computemesh.environments.transfer import upload_wheel
 from computemesh.exceptions import ConfigurationError
 from computemesh.models.environment import EnvironmentSpec, Package
-from computemesh.utils.formatting import format_count, format_size
+from computemesh.utils.formatting import format_count, format_names, format_size
 
 if TYPE_CHECKING:
     from computemesh.net.api_client import DriverClient
@@ -207,7 +207,7 @@ def _take_inventory(
     )
     if system := sorted(name for name, item in included.items() if item.is_system and name not in uploads):
         warnings.append(
-            f"Conda or the operating system installed {format_count(len(system), 'package')} ({_abbreviate(system)}). "
+            f"Conda or the operating system installed {format_count(len(system), 'package')} ({format_names(system)}). "
             "Nodes install the same versions from their package index, and skip those that it lacks."
         )
     excluded = tuple(name for name in distributions if name not in included and name.replace("-", "").isalnum())
@@ -266,13 +266,9 @@ def _describe_conda_packages(metadata: Path) -> list[str]:
         if not any(marker in file.read_bytes() for marker in (b".dist-info", b".egg-info"))
     ]
     if programs := [name for name in names if not name.startswith(("_", "lib", "python"))]:
-        warning = f"Conda packages without Python metadata ({_abbreviate(programs)}) are not installed on the mesh."
+        warning = f"Conda packages without Python metadata ({format_names(programs)}) are not installed on the mesh."
         return [f"{warning} If tasks need them, ask an administrator to install them on the nodes."]
     return []
-
-
-def _abbreviate(names: Sequence[str]) -> str:
-    return ", ".join(names[:5]) + (f" and {len(names) - 5} more" if len(names) > 5 else "")
 
 
 def _pack(item: Distribution, cache: Path, warnings: list[str]) -> tuple[Package, Path] | None:
@@ -285,7 +281,7 @@ def _pack(item: Distribution, cache: Path, warnings: list[str]) -> tuple[Package
     large = [name for name, _, size in states if size > repack.MAX_DATA_FILE_SIZE and repack.is_data(name)]
     if large:
         limit = format_size(repack.MAX_DATA_FILE_SIZE)
-        warnings.append(f"Data files of {item.name} above {limit} are not sent to the mesh: {_abbreviate(large)}.")
+        warnings.append(f"Data files of {item.name} above {limit} are not sent to the mesh: {format_names(large)}.")
     directory = cache / "wheels" / item.name / hash_values(__version__, str(item.path), item.modified, states)
     with contextlib.suppress(OSError, msgspec.MsgspecError):
         package = msgspec.json.decode((directory / "package.json").read_bytes(), type=Package)

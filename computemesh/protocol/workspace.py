@@ -10,10 +10,13 @@ connection. Paths are absolute, and sizes are in bytes.
 from __future__ import annotations
 
 import errno
+import os
 import struct
 from enum import StrEnum
 
 import msgspec
+
+from computemesh.models.staging import Blocks
 
 ALPN_PROTOCOL = "computemesh-workspace/1"
 FRAME_LENGTH = struct.Struct("!I")
@@ -31,6 +34,7 @@ class Purpose(StrEnum):
     LEAVE = "leave"  # A file server has stopped. The response is whether another one remains.
     FILES = "files"  # A node sends requests.
     LOCKS = "locks"  # A node sends `Lock` requests. Closing the connection releases its locks.
+    STAGING = "staging"  # A node or a client sends a `StagingRequest`, which the scheduler answers itself.
 
 
 class Hello(msgspec.Struct, frozen=True):
@@ -142,6 +146,16 @@ class Rename(_Operation, frozen=True):
     target: bytes
 
 
+class TakeSnapshot(_Operation, frozen=True):
+    """Upload a shared directory to the scheduler's store. Return the `Blocks` of its `Snapshot` as data."""
+
+
+class Commit(_Operation, frozen=True):
+    """Apply a stored list of `FileChange` to a shared directory. Return the `Blocks` of a `CommitResult` as data."""
+
+    changes: Blocks
+
+
 Query = Exists | Stat | ListDirectory | ReadLink | OpenForReading | Read
 Change = OpenForWriting | CreateReplacement | Publish | Write | SetAttributes | MakeDirectory | Remove | Rename
 
@@ -150,7 +164,57 @@ class Request(msgspec.Struct, frozen=True, array_like=True):
     """An operation with a random ID. The server applies a repeated `Change` only once."""
 
     id: bytes
-    operation: Query | Change
+    operation: Query | Change | TakeSnapshot | Commit
+
+
+class _StagingOperation(msgspec.Struct, frozen=True, tag=True, array_like=True):
+    pass
+
+
+class PutBlock(_StagingOperation, frozen=True):
+    """Store at most `BLOCK_SIZE` bytes under their digest."""
+
+    data: bytes
+
+
+class GetBlock(_StagingOperation, frozen=True):
+    """Return a block as data."""
+
+    digest: str
+
+
+class FindMissingBlocks(_StagingOperation, frozen=True):
+    """Return the digests that the store lacks as data."""
+
+    digests: Blocks
+
+
+class GetJobSnapshot(_StagingOperation, frozen=True):
+    """Like `TakeSnapshot`, but return the last snapshot if the client is away, unless `refresh` is set."""
+
+    path: bytes
+    refresh: bool = False
+
+
+class CommitJobChanges(_StagingOperation, frozen=True):
+    """Like `Commit`, but keep the changes for later if the client is away."""
+
+    path: bytes
+    changes: Blocks
+
+
+class DeliverJobChanges(_StagingOperation, frozen=True):
+    """Send the kept changes to the client if it is connected. Return the `Blocks` of the remaining ones as data."""
+
+
+StagingOperation = PutBlock | GetBlock | FindMissingBlocks | GetJobSnapshot | CommitJobChanges | DeliverJobChanges
+
+
+class StagingRequest(msgspec.Struct, frozen=True, array_like=True):
+    """An operation with a random ID. The scheduler applies a repeated `CommitJobChanges` only once."""
+
+    id: bytes
+    operation: StagingOperation
 
 
 class LockType(StrEnum):
@@ -189,6 +253,19 @@ class Response(msgspec.Struct, frozen=True, array_like=True):
     def from_errno(cls, number: int | None) -> Response:
         """Return the response for an error."""
         return cls(error=errno.errorcode.get(number or errno.EIO, "EIO"))
+
+    def check(self) -> Response:
+        """Return this response, or raise its error as `OSError`."""
+        if self.error:
+            number = getattr(errno, self.error) if self.error in errno.errorcode.values() else errno.EIO
+            raise OSError(number, os.strerror(number))
+        return self
+
+    def get_attributes(self) -> Attributes:
+        """Return `attributes`. Raise `OSError` if there are none."""
+        if self.attributes is None:
+            raise OSError(errno.EIO, "The response has no attributes")
+        return self.attributes
 
 
 def encode_frame(message: object) -> bytearray:

@@ -3,6 +3,8 @@
 A client path that a node cannot serve looks like a missing file, and some libraries then continue: Zarr substitutes
 zeros, and `glob.glob` returns an empty list. `PathGuard` therefore checks the paths that Python code uses, and raises
 `WorkspaceError`, which such libraries do not catch. It is not a security boundary. The sandbox is.
+
+On a node that cannot mount the workspace, tasks run in a `Mirror`, and the guard stages it on the first access.
 """
 
 from __future__ import annotations
@@ -10,25 +12,31 @@ from __future__ import annotations
 import errno
 import functools
 import os
+import re
+import stat
 import sys
 import tempfile
 import threading
-from collections.abc import Callable, Sequence
-from contextlib import closing, suppress
+import traceback
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, contextmanager, nullcontext, suppress
 from enum import Enum, auto
 from importlib.machinery import ModuleSpec, PathFinder
 from pathlib import Path
 from types import FrameType
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 
 from computemesh.exceptions import WorkspaceError
-from computemesh.models.workspace import WORKSPACE_VARIABLE, AccessMode, WorkspaceAccess, is_inside
+from computemesh.models.staging import EntryKind
+from computemesh.models.workspace import WORKSPACE_VARIABLE, AccessMode, DirectoryAccess, WorkspaceAccess, is_inside
 from computemesh.protocol.workspace import Exists
 from computemesh.runtime.cluster import CREDENTIALS_VARIABLE
-from computemesh.workspace.connection import WorkspaceClient
+from computemesh.workspace.connection import WorkspaceClient, explain_error
+from computemesh.workspace.mirror import MIRROR_SUFFIX, Mirror
 
+T = TypeVar("T")
 SYSTEM_TREES = (
     "/proc", "/sys", "/dev", "/etc", "/run", "/usr", "/bin", "/sbin", "/lib", "/lib64", "/nix", "/snap", "/var/lib",
     "/var/cache", "/var/run", "/System", "/Library", "/Applications",
@@ -42,21 +50,26 @@ PLACEHOLDER_NAME = ".no-workspace"
 UNAVAILABLE_TEXT = "cannot mount the workspace"
 """Part of the errors that another node may not have."""
 _WRITE_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_CREAT
-_CLIENT_ERRORS = {
-    errno.ENOTCONN: "the notebook that shared the workspace has disconnected. Keep it connected, or use `mesh.upload`",
-    errno.ETIMEDOUT: "the notebook that shares the workspace stayed unreachable. Reconnect it and run the task again",
-    errno.EACCES: (
-        "the path is excluded from the workspace, is unreadable, or is a symbolic link that leaves it. Check "
-        ".meshignore, or add the link's target to computemesh.workspace.directories"
-    ),
-}
+_CLIENT_ERRORS = (errno.ENOTCONN, errno.ETIMEDOUT, errno.EACCES)
+_EXCLUDED = (
+    "the path is excluded from the workspace, is unreadable, or is a symbolic link that leaves it. Check .meshignore, "
+    "or add the link's target to computemesh.workspace.directories"
+)
+_UNSTAGED = (
+    "the path was not copied for this task, because the workspace exceeds computemesh.workspace.staging-limit or has "
+    "too many files. Raise the limit, or list unused files in .meshignore"
+)
 _OUTSIDE = (
     "it is outside the workspace. Use a path in the project directory, or add its directory to "
     "computemesh.workspace.directories and restart the kernel"
 )
 
+_FILE_ERROR = re.compile(
+    r"no such file|permission denied|not exist|(unable to|cannot) open|no files found", re.IGNORECASE
+)
+
 _stat = os.stat
-_installed = False
+_guard: PathGuard | None = None
 
 
 class Use(Enum):
@@ -76,12 +89,22 @@ _EVENTS = {
     "sqlite3.connect": Use.READ,
 }
 """Audit events whose first argument is a path (https://docs.python.org/3/library/audit_events.html)."""
+_NAMESPACE_EVENTS = frozenset(
+    {"glob.glob", "os.chdir", "os.chmod", "os.remove", "os.rename", "os.rmdir", "os.truncate", "os.utime"}
+)
+"""Further events that need a mirror's files if their first argument is a path in it."""
+_PROCESS_EVENTS = frozenset({"os.exec", "os.fork", "os.posix_spawn", "os.system", "subprocess.Popen"})
+
+
+@functools.cache
+def _decode_access(text: str) -> WorkspaceAccess:
+    return msgspec.json.decode(text, type=WorkspaceAccess)
 
 
 def get_access() -> WorkspaceAccess | None:
     """Return this node's access to the workspace. Return None outside a task, and if the cluster has no workspace."""
     text = os.environ.get(WORKSPACE_VARIABLE)
-    return msgspec.json.decode(text, type=WorkspaceAccess) if text else None
+    return _decode_access(text) if text else None
 
 
 def _create_placeholder() -> Path:
@@ -96,21 +119,102 @@ def enter_workspace(is_worker: bool = False) -> None:
 
     With `is_worker`, the main thread runs an event loop and must not wait for the client.
     """
-    global _installed
-    if _installed or (access := get_access()) is None:
+    global _guard
+    if _guard is not None or (access := get_access()) is None:
         return
-    _installed = True
-    try:
-        os.chdir(access.cwd if access.provides(access.cwd) else _create_placeholder())
-    except OSError:  # The directory was removed, or the owner's storage lacks it.
-        os.chdir(_create_placeholder())
-    guard = PathGuard(access, _list_node_directories(), _exists_on_client, threading.get_ident() if is_worker else None)
+    event_loop_thread = threading.get_ident() if is_worker else None
+    _guard = guard = PathGuard(access, _list_node_directories(), _exists_on_client, event_loop_thread)
+    if (directory := find_unmounted_directory()) is not None:
+        os.chdir(_get_mirror(guard, access, directory).locate(access.cwd))
+        _wrap_probe(guard, "lstat")
+        _wrap_probe(guard, "access")
+    else:
+        try:
+            os.chdir(access.cwd if access.provides(access.cwd) else _create_placeholder())
+        except OSError:  # The directory was removed, or the owner's storage lacks it.
+            os.chdir(_create_placeholder())
     sys.addaudithook(guard.handle_event)
-    os.stat = _wrap_stat(guard)
-    for functions in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks):
-        functions.add(os.stat)
-    if access.provides(access.cwd):
-        sys.meta_path.append(_WorkspaceFinder(access.cwd))
+    _replace_os_function("stat", _wrap_stat(guard))
+    sys.meta_path.append(_WorkspaceFinder(access, guard))
+
+
+def find_unmounted_directory() -> DirectoryAccess | None:
+    """Return the shared directory that contains the working directory, if this node can only stage it."""
+    access = get_access()
+    directory = None if access is None or os.name != "posix" else access.find(access.cwd)
+    return directory if directory is not None and directory.mode is AccessMode.NONE else None
+
+
+def _get_mirror(guard: PathGuard, access: WorkspaceAccess, directory: DirectoryAccess) -> Mirror:
+    if guard.mirror is None:
+        guard.mirror = Mirror(access, directory, lambda: Path(os.environ[CREDENTIALS_VARIABLE]))
+    return guard.mirror
+
+
+def get_staged_size() -> int:
+    """Return the size in bytes of the files that this process keeps for later staged tasks."""
+    return 0 if _guard is None or _guard.mirror is None else _guard.mirror.size
+
+
+def call_staged(task: Callable[[], T]) -> T:
+    """Run a task on a node that cannot mount the workspace. Stage its files on demand, and save its changes.
+
+    A library that opens files from C bypasses the guard. A task that fails with a file error before anything was staged
+    therefore runs once more, with its files.
+    """
+    if _guard is None or (mirror := _guard.mirror) is None:
+        return task()
+    with mirror.run_task():
+        was_staged = mirror.is_staged
+        try:
+            return task()
+        except Exception as error:
+            if was_staged or mirror.staged_by == threading.get_ident() or not _is_file_error(error):
+                raise
+        mirror.stage()
+        return task()
+
+
+def _is_file_error(error: BaseException | None) -> bool:
+    seen = set()
+    while error is not None and id(error) not in seen:
+        if isinstance(error, FileNotFoundError | PermissionError) or _FILE_ERROR.search(str(error)):
+            return True
+        seen.add(id(error))
+        error = error.__cause__ or error.__context__
+    return False
+
+
+@contextmanager
+def stage_for_job() -> Iterator[Path | None]:
+    """Run a task of a named job with a copy of the workspace, so that it does not depend on the client.
+
+    Yield the working directory. It is None if the node has the directory itself. Only a task with its own process may
+    call this.
+    """
+    access = get_access()
+    directory = None if access is None else access.find(access.cwd)
+    if _guard is None or access is None or directory is None or directory.mode is AccessMode.DIRECT:
+        yield None
+        return
+    mirror = _get_mirror(_guard, access, directory)
+    with nullcontext() if mirror.in_task else mirror.run_task():
+        mirror.stage(is_job=True)
+        yield mirror.locate(access.cwd)
+
+
+def locate_directory(path: str = "") -> Path | None:
+    """Return where the current task finds the client's directory `path`, or None if this node cannot use it.
+
+    The default is the workspace's working directory. This stages the task's files if that is necessary.
+    """
+    if (access := get_access()) is None:
+        return None
+    path, mirror = path or access.cwd, None if _guard is None else _guard.mirror
+    if mirror is not None and mirror.in_task and is_inside(path, (mirror.directory.path,)):
+        mirror.stage()
+        return mirror.locate(path)
+    return Path(path) if access.provides(path) else None
 
 
 def _list_node_directories() -> tuple[str, ...]:
@@ -135,6 +239,12 @@ def _exists_on_node(path: str) -> bool:
     return True
 
 
+def _exists_as_directory(path: str) -> bool:
+    with suppress(OSError, ValueError):
+        return stat.S_ISDIR(_stat(path).st_mode)
+    return False
+
+
 class PathGuard:
     """Raises `WorkspaceError` for the use of a client path that this node cannot serve.
 
@@ -157,16 +267,29 @@ class PathGuard:
     ) -> None:
         self._access, self._exists_on_client = access, exists_on_client
         self.event_loop_thread = event_loop_thread
+        self.mirror: Mirror | None = None
         self._node_prefixes = tuple(f"{path}/" for path in (*node_directories, *access.storage))
 
     def handle_event(self, event: str, arguments: tuple[Any, ...]) -> None:
         """Check the path of an audit event."""
+        if self.mirror is not None and (event in _NAMESPACE_EVENTS or event == "open"):
+            self.stage_for(arguments[0])
+        elif self.mirror is not None and event in _PROCESS_EVENTS and not _is_importing():
+            self.stage_for(".")
         if event in _EVENTS:
             use = Use.WRITE if event == "open" and arguments[2] & _WRITE_FLAGS else _EVENTS[event]
             # The event of `os.open` omits `dir_fd`, which `shutil.rmtree` uses to enter directories.
             if event == "open" and use is Use.READ and arguments[1] is None and not str(arguments[0]).startswith("/"):
                 return
-            self.check("." if arguments[0] is None else arguments[0], use)
+            self.check("." if arguments[0] is None else arguments[0], use, arguments[2] if event == "open" else 0)
+
+    def stage_for(self, name: object) -> None:
+        """Stage the mirror if a task is about to use a path in it."""
+        mirror = self.mirror
+        if mirror is None or mirror.is_staged or not mirror.in_task or mirror.is_transferring:
+            return
+        if threading.get_ident() != self.event_loop_thread and mirror.translate(self.resolve(name)):
+            mirror.stage()
 
     def resolve(self, name: object) -> str:
         """Return the absolute path that `name` has on the client, or an empty string if it is not a path."""
@@ -178,6 +301,7 @@ class PathGuard:
                 cwd = os.getcwd()  # noqa: PTH109 - this runs for each file access
             except OSError:
                 return ""
+            cwd = cwd if self.mirror is None else self.mirror.correct_cwd(cwd)
             path = f"{self._access.cwd if cwd.endswith(PLACEHOLDER_NAME) else cwd}/{path}"
         return os.path.normpath(path)
 
@@ -186,11 +310,17 @@ class PathGuard:
         directory = self._access.find(path)
         return directory is not None and directory.mode is AccessMode.MOUNT
 
-    def check(self, name: object, use: Use) -> None:
-        """Raise `WorkspaceError` if this use of `name` would not see or change the client's file."""
-        if threading.get_ident() == self.event_loop_thread:
+    def check(self, name: object, use: Use, flags: int = 0) -> None:
+        """Raise `WorkspaceError` if this use of `name` would not see or change the client's file.
+
+        `flags` are those of open(2).
+        """
+        if threading.get_ident() == self.event_loop_thread or (self.mirror is not None and self.mirror.is_transferring):
             return
         path = self.resolve(name)
+        if f"{MIRROR_SUFFIX}/" in path:
+            self._check_mirrored(path, use, flags)
+            return
         directory = self._access.find(path)
         if directory is not None and directory.mode is not AccessMode.NONE:
             if directory.mode is AccessMode.DIRECT:
@@ -209,12 +339,49 @@ class PathGuard:
         except OSError as error:
             if is_inside(path, (SHARED_TMP,)) and use is Use.WRITE:
                 return  # Scratch files must not depend on the client.
-            raise self._fail(path, _CLIENT_ERRORS.get(error.errno or 0, str(error))) from None
+            raise self._fail(path, _explain(error)) from None
         if conflict and directory is not None:
-            remedy = "Use another node, or ask its owner to run `mesh doctor`"
+            remedy = "Use a relative path or another node, or ask its owner to run `mesh doctor`"
             raise self._fail(path, f"it {UNAVAILABLE_TEXT}, because {directory.reason}. {remedy}")
         if conflict:
             raise self._fail(path, _OUTSIDE)
+
+    def _check_mirrored(self, local: str, use: Use, flags: int) -> None:
+        mirror = self.mirror
+        if mirror is None or not (path := mirror.translate(local)):
+            raise self._fail(
+                local, "the path lies in another task's copy of the workspace. Pass relative paths instead"
+            )
+        if use is Use.PROBE and local.endswith(CODE_SUFFIXES) and not mirror.is_staged:
+            return
+        self.stage_for(local)
+        if use is Use.WRITE and mirror.is_staged and is_inside(path, (mirror.directory.path,)):
+            mirror.discard_placeholder(path, flags)
+        path = mirror.translate(resolved := os.path.realpath(local)) or resolved
+        if self.is_mounted(resolved):  # An omitted file is a link to the mount.
+            with suppress(OSError):
+                os.stat(resolved)  # noqa: PTH116 - the wrapper explains an absent client
+            return
+        if not mirror.is_staged or not is_inside(path, (mirror.directory.path,)):
+            is_parent = is_inside(mirror.directory.path, (path,)) and use is not Use.LIST
+            if not is_parent and use is Use.WRITE and self._access.find(path) is None:
+                raise self._fail(path, _OUTSIDE)
+            if not is_parent:
+                self.check(path, use)
+            return
+        if use is Use.WRITE and not _is_incidental(path, use) and not _exists_as_directory(local):
+            if not mirror.directory.writable:
+                raise self._fail(path, "the directory is read-only")
+            mirror.record_write(path, flags)
+        if (entry := mirror.find_unstaged(path)) is None:
+            return
+        if entry.kind is EntryKind.HIDDEN and not _is_incidental(path, use):
+            raise self._fail(path, _EXCLUDED)
+        if entry.kind is not EntryKind.HIDDEN:
+            prefix = f"it {UNAVAILABLE_TEXT}, and " if mirror.directory.mode is AccessMode.NONE else ""
+            raise self._fail(
+                path, prefix + (_UNSTAGED if entry.size or entry.kind is EntryKind.UNLISTED else _EXCLUDED)
+            )
 
     def _check_direct(self, path: str, use: Use, writable: bool) -> None:
         if use is Use.WRITE and not writable and not _is_incidental(path, use) and not Path(path).is_dir():
@@ -244,16 +411,30 @@ class PathGuard:
         shared = (directory.path for directory in self._access.directories)
         return any(is_inside(other, (path,)) for other in (*shared, self._access.cwd))
 
+    def check_probe(self, name: object) -> None:
+        """Check a path of the mirror before its attributes are read, because it can be missing or a placeholder."""
+        if self.mirror is not None and self.mirror.translate(path := self.resolve(name)):
+            self.check(path, Use.PROBE)
+
     def check_error(self, name: object, error: OSError) -> None:
         """Raise `WorkspaceError` if `error` from `os.stat` does not mean that the client lacks the file."""
         path = self.resolve(name)
         if not self.is_mounted(path):
             self.check(name, Use.PROBE)
         elif error.errno in _CLIENT_ERRORS and not _is_incidental(path, Use.PROBE):
-            raise self._fail(path, _CLIENT_ERRORS[error.errno]) from None
+            raise self._fail(path, _explain(error)) from None
 
     def _fail(self, path: str, reason: str) -> WorkspaceError:
         return WorkspaceError(f"Node {self._access.node} cannot use {path}: {reason}.")
+
+
+def _is_importing() -> bool:
+    """Return whether a module is being imported. Libraries then start programs that need no files of the user."""
+    return any(frame.f_code.co_filename.startswith("<frozen importlib") for frame, _ in traceback.walk_stack(None))
+
+
+def _explain(error: OSError) -> str:
+    return _EXCLUDED if error.errno == errno.EACCES else explain_error(error)
 
 
 def _is_incidental(path: str, use: Use) -> bool:
@@ -272,7 +453,7 @@ def _wrap_stat(guard: PathGuard) -> Callable[..., os.stat_result]:
     """Return a replacement for `os.stat`, which has no audit event. `os.path.exists` and `pathlib` use it."""
 
     @functools.wraps(_stat, assigned=("__name__", "__qualname__", "__doc__"))
-    def stat(path: Any, *, dir_fd: int | None = None, follow_symlinks: bool = True) -> os.stat_result:
+    def wrapper(path: Any, *, dir_fd: int | None = None, follow_symlinks: bool = True) -> os.stat_result:
         # Dask's profiler and tracebacks look up source files on the event loop.
         on_loop = threading.get_ident() == guard.event_loop_thread
         if (
@@ -281,6 +462,8 @@ def _wrap_stat(guard: PathGuard) -> Callable[..., os.stat_result]:
             and guard.is_mounted(guard.resolve(path))
         ):
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
+        if guard.mirror is not None and dir_fd is None:
+            guard.check_probe(path)
         try:
             return _stat(path, dir_fd=dir_fd, follow_symlinks=follow_symlinks)
         except OSError as error:
@@ -288,8 +471,28 @@ def _wrap_stat(guard: PathGuard) -> Callable[..., os.stat_result]:
                 guard.check_error(path, error)
             raise
 
-    stat.__module__ = "os"  # The function is then pickled by name.
-    return stat
+    wrapper.__module__ = "os"  # The function is then pickled by name.
+    return wrapper
+
+
+def _wrap_probe(guard: PathGuard, name: str) -> None:
+    """Make a function of `os` that has no audit event stage the mirror."""
+    original = getattr(os, name)
+
+    @functools.wraps(original, assigned=("__name__", "__qualname__", "__doc__"))
+    def probe(path: Any, *arguments: Any, **keywords: Any) -> object:
+        guard.stage_for(path)
+        return original(path, *arguments, **keywords)
+
+    probe.__module__ = "os"
+    _replace_os_function(name, probe)
+
+
+def _replace_os_function(name: str, function: Callable[..., object]) -> None:
+    for functions in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks, os.supports_effective_ids):
+        if getattr(os, name) in functions:
+            functions.add(function)
+    setattr(os, name, function)
 
 
 class _WorkspaceFinder:
@@ -298,8 +501,8 @@ class _WorkspaceFinder:
     An entry in `sys.path` would make each optional import of a library wait for the client.
     """
 
-    def __init__(self, directory: str) -> None:
-        self._directory = directory
+    def __init__(self, access: WorkspaceAccess, guard: PathGuard) -> None:
+        self._access, self._guard = access, guard
         self._installed = (sys.prefix, sys.base_prefix, os.path.dirname(os.__file__))  # noqa: PTH120
 
     def find_spec(self, name: str, path: Sequence[str] | None = None, _target: object = None) -> ModuleSpec | None:
@@ -308,8 +511,13 @@ class _WorkspaceFinder:
             frame = frame.f_back
         if path is not None or frame is None or self._is_library(frame):
             return None
-        sys.path_importer_cache.pop(self._directory, None)  # The directory's timestamp is fixed on a mount.
-        return PathFinder.find_spec(name, [self._directory])
+        directory, mirror = self._access.cwd, self._guard.mirror
+        if mirror is not None and mirror.is_staged:
+            directory = str(mirror.locate(directory))
+        elif not self._access.provides(directory):
+            return None
+        sys.path_importer_cache.pop(directory, None)  # The directory's timestamp is fixed on a mount.
+        return PathFinder.find_spec(name, [directory])
 
     def _is_library(self, frame: FrameType) -> bool:
         file = frame.f_code.co_filename

@@ -6,7 +6,7 @@ An `attempt` is one execution of a task. `computemesh.kernel.display.reports.Exe
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 SCORE_COMPONENTS = ("cpu", "memory", "gpu", "reliability", "network", "battery", "idleness")
@@ -23,6 +23,17 @@ _OUTCOME_LABELS = {
 def format_count(count: int, noun: str) -> str:
     """Format a count with a regular noun, such as ``1 node`` or ``3 nodes``."""
     return f"{count} {noun}{'' if count == 1 else 's'}"
+
+
+def format_names(names: Sequence[str], limit: int = 5) -> str:
+    """Join the first names with commas, and count the others.
+
+    Examples
+    --------
+    >>> format_names(["a", "b", "c"], limit=2)
+    'a, b and 1 more'
+    """
+    return ", ".join(names[:limit]) + (f" and {len(names) - limit} more" if len(names) > limit else "")
 
 
 def format_size(nbytes: float) -> str:

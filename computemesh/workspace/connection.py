@@ -28,6 +28,28 @@ RECONNECT_TIMEOUT = 600.0
 POLL_INTERVAL = 0.2
 """Seconds between checks whether a waiting request was interrupted, and between connection attempts."""
 MAX_IDLE_CONNECTIONS = 8
+_EXPLANATIONS = {
+    errno.ENOTCONN: "the notebook that shared the workspace has disconnected. Keep it connected, or use a named job",
+    errno.ETIMEDOUT: "the notebook that shares the workspace stayed unreachable. Reconnect it and run the task again",
+    errno.EDQUOT: (
+        "the staged files exceed the scheduler's storage. Reconnect the notebook to receive the outputs of named jobs, "
+        "write large outputs to shared storage, or ask an administrator to raise computemesh.clusters.scheduler-memory"
+    ),
+}
+
+Operation = (
+    messages.Query
+    | messages.Change
+    | messages.TakeSnapshot
+    | messages.Commit
+    | messages.Lock
+    | messages.StagingOperation
+)
+
+
+def explain_error(error: OSError) -> str:
+    """Return the cause of a failed request and its remedy, as the end of a sentence."""
+    return _EXPLANATIONS.get(error.errno or 0, str(error))
 
 
 def enable_keepalive(connection: socket.socket) -> None:
@@ -123,9 +145,7 @@ class WorkspaceClient:
         self._idle: list[Connection] = []
         self.failed_connections = 0
 
-    def call(
-        self, operation: messages.Query | messages.Change | messages.Lock, is_interrupted: Callable[[], bool] = bool
-    ) -> Response:
+    def call(self, operation: Operation, is_interrupted: Callable[[], bool] = bool) -> Response:
         """Send a request and return its response. This waits while the client is unreachable.
 
         Raises
@@ -134,7 +154,11 @@ class WorkspaceClient:
             With the error of the operation. It is ENOTCONN if the client has exited, ETIMEDOUT if the client or the
             scheduler stayed unreachable, and EINTR if `is_interrupted` returned True.
         """
-        request = operation if isinstance(operation, messages.Lock) else messages.Request(os.urandom(16), operation)
+        request: object = operation
+        if isinstance(operation, messages.StagingOperation):
+            request = messages.StagingRequest(os.urandom(16), operation)
+        elif not isinstance(operation, messages.Lock):
+            request = messages.Request(os.urandom(16), operation)
         deadline = None
         while True:
             try:
@@ -147,10 +171,7 @@ class WorkspaceClient:
                 if time.monotonic() > deadline or is_interrupted():
                     raise OSError(errno.EINTR if is_interrupted() else errno.ETIMEDOUT, str(error)) from None
                 time.sleep(POLL_INTERVAL)
-        if response.error:
-            number = getattr(errno, response.error) if response.error in errno.errorcode.values() else errno.EIO
-            raise OSError(number, os.strerror(number))
-        return response
+        return response.check()
 
     def _exchange(self, request: object, is_interrupted: Callable[[], bool]) -> Response:
         try:

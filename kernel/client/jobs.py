@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import getpass
 import itertools
+import os
 import re
 import time
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from html import escape
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from dask.typing import Key
@@ -18,7 +20,7 @@ from distributed import Client, Future
 
 from computemesh import config
 from computemesh.exceptions import DriverError, InvalidRequirementError, JobNotFoundError
-from computemesh.kernel.client import dask_compat, job_store
+from computemesh.kernel.client import dask_compat, job_files, job_store
 from computemesh.kernel.client.connection import Mesh, get_mesh
 from computemesh.kernel.client.futures import LIVE_DISPLAY_DURATION, MeshFuture
 from computemesh.kernel.display.progress import format_elapsed, format_panel_link
@@ -174,7 +176,36 @@ class Job:
             future.result(None if deadline is None else max(0.0, deadline - time.monotonic()))
             for future in self.futures
         ]
+        if self.expires_at is not None:
+            job_files.receive_outputs(self._client, self.id)
         return results[0] if self.kind == "submit" and len(results) == 1 else results
+
+    def download_files(self, directory: str | os.PathLike[str]) -> list[Path]:
+        """Copy the output files that the named jobs of this job's cluster could not deliver yet.
+
+        A process that uses the same cluster receives these files in its project directory by itself.
+
+        Parameters
+        ----------
+        directory : str or path
+            Takes the place of the project directory. It is created if necessary.
+
+        Returns
+        -------
+        list of Path
+            The files that were written.
+
+        Raises
+        ------
+        WorkspaceError
+            If a file cannot be written.
+
+        Examples
+        --------
+        >>> mesh.job("nightly").download_files("outputs")  # doctest: +SKIP
+        [PosixPath('/home/ada/outputs/model.pkl')]
+        """
+        return job_files.download_outputs(self._client, Path(directory))
 
     def cancel(self) -> None:
         """Cancel all tasks, like `computemesh.cancel`, and stop keeping the job.
@@ -194,6 +225,8 @@ class Job:
         --------
         >>> mesh.job("nightly").forget()  # doctest: +SKIP
         """
+        if self.expires_at is not None:
+            job_files.receive_outputs(self._client, self.id)
         self._unpublish()
         self._futures = None
         _local_jobs.pop(self.id, None)

@@ -20,6 +20,7 @@ from distributed import Future, futures_of
 from computemesh import config
 from computemesh.kernel.client.connection import Mesh, TaskReference, get_mesh
 from computemesh.kernel.client.futures import MeshFuture, as_mesh_future, translate_errors
+from computemesh.kernel.client.job_files import stage_job_inputs
 from computemesh.kernel.client.jobs import Job, keep, parse_ttl, register_job, validate_job_name
 from computemesh.kernel.client.options import MapKeywords, SubmitKeywords, get_options, split_keywords, validate_options
 from computemesh.kernel.client.upload_cache import Uploader
@@ -92,7 +93,7 @@ def submit(function: Callable[..., object], /, *args: object, **kwargs: object) 
     """
     options, kwargs = split_keywords(function, kwargs, SubmitKeywords.__optional_keys__)
     name, ttl = _pop_job_options(options)
-    futures = submit_calls(function, options, [args], call_kwargs=kwargs)
+    futures = submit_calls(function, options, [args], call_kwargs=kwargs, is_job=name is not None)
     _record_job("submit", function, futures, name, ttl)
     return futures[0]
 
@@ -148,7 +149,8 @@ def map(function: Callable[..., object], /, *iterables: Iterable[object], **kwar
     options, kwargs = split_keywords(function, kwargs, MapKeywords.__optional_keys__)
     progress = options.pop("progress", False)
     name, ttl = _pop_job_options(options)
-    futures = submit_calls(function, options, zip(*iterables, strict=False), shared_kwargs=kwargs, streams="loop")
+    rows = zip(*iterables, strict=False)
+    futures = submit_calls(function, options, rows, shared_kwargs=kwargs, streams="loop", is_job=name is not None)
     _record_job("map", function, futures, name, ttl)
     if progress and futures:
         show_progress(futures, _get_key_prefix(function))
@@ -416,12 +418,14 @@ def submit_calls(
     shared_kwargs: Mapping[str, object] = {},
     call_kwargs: Mapping[str, object] = {},
     streams: Literal["call", "loop", "copy"] = "call",
+    is_job: bool = False,
 ) -> list[MeshFuture[Any]]:
     """Submit one task per row of positional arguments.
 
     `shared_kwargs` are serialized once, with the function. `call_kwargs` are serialized with each row, so that an
     object that occurs in both keeps its identity. `streams` tells `split_streams` whether the rows are a loop.
-    With ``"copy"``, random generators are copied like other objects.
+    With ``"copy"``, random generators are copied like other objects. With `is_job`, the workspace is staged, so that
+    the tasks can outlive this process.
     """
     defaults = {name: value for name, value in config.get_section("tasks").items() if value}
     spec = validate_options({**defaults, **get_options(function), **options})
@@ -434,6 +438,7 @@ def submit_calls(
     rows = list(rows)
     if not rows:
         return []
+    is_job = is_job and stage_job_inputs(mesh)
     with local_modules_by_value():
         shared = pack_function(function, shared_kwargs, uploader, collect_uploads(mesh))
         calls = [uploader.upload(pack_arguments(function, row, call_kwargs, shared_kwargs, shared)) for row in rows]
@@ -445,7 +450,8 @@ def submit_calls(
     is_shared = len(calls) > 1 and len(data) >= MIN_SHARED_SIZE
     payload = submit_shared(client, data, f"{prefix}_function-{token}") if is_shared else data
     arguments = [
-        (payload, list(shared.futures), call.data, list(call.futures), index) for index, call in enumerate(calls)
+        (payload, list(shared.futures), call.data, list(call.futures), index, is_job)
+        for index, call in enumerate(calls)
     ]
     # Dask implements retries and priority. The scheduler plugin reads the other options from an annotation.
     dask_options = {"retries": spec.pop("retries", None), "priority": spec.pop("priority", 0), "pure": False}

@@ -14,7 +14,7 @@ from typing import Any
 from computemesh.exceptions import InvalidRequirementError, SerializationError
 from computemesh.kernel.client.upload_cache import Uploader
 from computemesh.kernel.client.uploads import Uploads, with_files
-from computemesh.kernel.remote.context import FILES_KEY, in_own_process, in_working_directory
+from computemesh.kernel.remote.context import FILES_KEY, in_job_directory, in_own_process, in_working_directory
 from computemesh.kernel.remote.tracebacks import first_line
 from computemesh.kernel.serialization.modules import WithBundles, record_bundles
 from computemesh.kernel.serialization.pickler import Packed, Packer, unpack
@@ -25,20 +25,27 @@ _ARGUMENTS_KEY = "__mesh_arguments__"
 
 
 def run_call(
-    function: bytes, values: Sequence[Any], arguments: bytes, argument_values: Sequence[Any], index: int
+    function: bytes,
+    values: Sequence[Any],
+    arguments: bytes,
+    argument_values: Sequence[Any],
+    index: int,
+    is_job: bool = False,
 ) -> Any:
     """Deserialize and run a call.
 
     `function` and `arguments` come from `pack_function` and `pack_arguments`. `values` and `argument_values` are the
-    results of the futures that they contain. `index` is the call's position in its submission.
+    results of the futures that they contain. `index` is the call's position in its submission. `is_job` is
+    whether its inputs were staged for a named job.
     """
-    with record_bundles() as bundles:
-        keywords = unpack(function, {"__name__": "__main__"}, values, index)
-        keywords |= unpack(arguments, {"__name__": "__main__"}, argument_values, index)
-    args, kwargs = keywords.pop(_ARGUMENTS_KEY)
-    func = keywords.pop(FUNCTION_KEY)
-    with in_working_directory(keywords.pop(FILES_KEY, None)):
-        result = resolve_result(func(*args, **keywords, **kwargs))
+    with in_job_directory(is_job):  # Deserialization imports libraries, which look for files in the working directory.
+        with record_bundles() as bundles:
+            keywords = unpack(function, {"__name__": "__main__"}, values, index)
+            keywords |= unpack(arguments, {"__name__": "__main__"}, argument_values, index)
+        args, kwargs = keywords.pop(_ARGUMENTS_KEY)
+        func = keywords.pop(FUNCTION_KEY)
+        with in_working_directory(keywords.pop(FILES_KEY, None)):
+            result = resolve_result(func(*args, **keywords, **kwargs))
     needs_bundles = bundles and in_own_process() and type(result) not in (NoneType, bool, int, float, str, bytes)
     return WithBundles(result, bundles) if needs_bundles else result
 

@@ -31,6 +31,7 @@ from computemesh.kernel.remote.tracebacks import RemoteFailure, capture_failure,
 from computemesh.kernel.serialization.pickler import Packed, module_names, pack, unpack
 from computemesh.runtime.output import current_emitter
 from computemesh.runtime.process_state import SavedProcessState
+from computemesh.runtime.workspace import locate_directory
 
 CHUNK_TIME_LIMIT = 0.6  # seconds
 
@@ -137,6 +138,7 @@ def run_cell(
                 files = namespace.pop(FILES_KEY, None)
                 input_names = frozenset(namespace)
                 try:
+                    locate_directory()  # This stages the files now, because a cell must not run twice.
                     with in_working_directory(files):
                         _execute(compile_cell(cell.source), namespace)
                 finally:

@@ -12,12 +12,13 @@ import sys
 import tempfile
 import threading
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, chdir, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, SupportsIndex
 
 from computemesh.kernel.remote.directory import attach_workspace
+from computemesh.runtime.workspace import stage_for_job
 
 if TYPE_CHECKING:
     from IPython.core.interactiveshell import InteractiveShell
@@ -151,6 +152,15 @@ def in_working_directory(files: RunFiles | None) -> Iterator[None]:
     else:
         with _shared_directory.use(files):
             yield
+
+
+@contextmanager
+def in_job_directory(is_job: bool) -> Iterator[None]:
+    """Run a task of a named job in its copy of the workspace. Threads cannot have their own working directory."""
+    with ExitStack() as stack:
+        if is_job and in_own_process() and (directory := stack.enter_context(stage_for_job())) is not None:
+            stack.enter_context(chdir(directory))
+        yield
 
 
 def write_files(files: RunFiles, directory: Path) -> None:

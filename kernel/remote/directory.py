@@ -5,63 +5,77 @@ from __future__ import annotations
 import os
 import shutil
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from computemesh.exceptions import WorkspaceError
-from computemesh.models.workspace import AccessMode
-from computemesh.runtime.workspace import UNAVAILABLE_TEXT, get_access
-
-MAX_LISTED_FILES = 5
+from computemesh.runtime.workspace import UNAVAILABLE_TEXT, get_access, locate_directory
+from computemesh.utils.formatting import format_names
 
 
 @contextmanager
 def attach_workspace(directory: Path, cwd: str = "") -> Iterator[Path]:
     """Yield the working directory for a task whose uploads are in `directory`.
 
-    This is the client's directory `cwd` if it already contains the uploads. The default is the workspace's working
-    directory. Otherwise it is `directory`, with links to the client's other files. Its new files are then copied to
-    the client.
+    This is the client's directory `cwd` if it already contains the uploads (see `locate_directory`). Otherwise it is
+    `directory`, with links to the client's other files. Its changes are then copied to the client.
 
     Raises
     ------
     WorkspaceError
         If the task wrote files, and the node cannot copy them to the workspace.
     """
-    access, inputs = get_access(), _list_files(directory)
-    target = None
-    if access is not None and access.provides(cwd or access.cwd):
-        target = Path(cwd or access.cwd)
+    inputs, target = _list_files(directory), locate_directory(cwd)
+    links: list[Path] = []
+    if target is not None:
         if all(_is_equal(directory / name, target / name) for name in inputs):
             yield target
             return
-        # A named job has uploads because it outlives its client.
-        with suppress(OSError, WorkspaceError):
-            _link_entries(target, directory)
+        with suppress(OSError, WorkspaceError):  # A task with uploads may need no other files.
+            _link_entries(target, directory, links)
     try:
         yield directory
     finally:
-        _save_new_files(directory, inputs, target, cwd)
+        written = [name for name, mtime in _list_files(directory).items() if inputs.get(name) != mtime]
+        if target is not None:
+            _copy_changes(directory, target, written, links)
+        elif written:
+            _report_discarded(written, cwd)
 
 
-def _save_new_files(directory: Path, inputs: Mapping[Path, int], target: Path | None, cwd: str) -> None:
-    access = get_access()
-    written = [name for name, mtime in _list_files(directory).items() if inputs.get(name) != mtime]
-    if target is not None:
-        for name in written:
-            (target / name).parent.mkdir(parents=True, exist_ok=True)
-            shutil.copyfile(directory / name, target / name)
-    elif written:
-        listed = ", ".join(map(str, written[:MAX_LISTED_FILES])) + (" and more" if written[MAX_LISTED_FILES:] else "")
-        if access is None:
-            print(f"Discarding {listed}, because the cluster has no workspace.", file=sys.stderr)
-            return
-        shared = access.find(cwd or access.cwd)
-        reason = f"{cwd or access.cwd} is outside the workspace. Set computemesh.workspace.root"
-        if shared is not None and shared.mode is AccessMode.NONE:
-            reason = f"it {UNAVAILABLE_TEXT}, because {shared.reason}. Use another node"
-        raise WorkspaceError(f"Node {access.node} cannot save {listed}: {reason}.")
+def _copy_changes(directory: Path, target: Path, written: Sequence[Path], links: Sequence[Path]) -> None:
+    # A task that renames or removes one of the client's entries has only moved or removed its link.
+    moved = {path.readlink(): path for path in set(_list_links(directory)) - set(links)}
+    for link in links:
+        source = target / link.relative_to(directory)
+        if link.is_symlink():
+            continue
+        if source in moved:
+            (destination := target / moved[source].relative_to(directory)).parent.mkdir(parents=True, exist_ok=True)
+            source.replace(destination)
+        elif not os.path.lexists(link) and not source.is_dir():
+            source.unlink(missing_ok=True)
+    for name in written:
+        (target / name).parent.mkdir(parents=True, exist_ok=True)
+        shutil.copyfile(directory / name, target / name)
+
+
+def _list_links(directory: Path) -> list[Path]:
+    paths = (Path(parent, name) for parent, directories, files in os.walk(directory) for name in (*directories, *files))
+    return [path for path in paths if path.is_symlink()]
+
+
+def _report_discarded(written: Sequence[Path], cwd: str) -> None:
+    access, listed = get_access(), format_names(list(map(str, written)))
+    if access is None:
+        print(f"Discarding {listed}, because the cluster has no workspace.", file=sys.stderr)
+        return
+    shared = access.find(cwd or access.cwd)
+    reason = f"{cwd or access.cwd} is outside the workspace. Set computemesh.workspace.root"
+    if shared is not None:
+        reason = f"it {UNAVAILABLE_TEXT}, because {shared.reason}. Use another node"
+    raise WorkspaceError(f"Node {access.node} cannot save {listed}: {reason}.")
 
 
 def _list_files(directory: Path) -> Mapping[Path, int]:
@@ -81,10 +95,11 @@ def _is_equal(upload: Path, file: Path) -> bool:
     return False
 
 
-def _link_entries(source: Path, directory: Path) -> None:
+def _link_entries(source: Path, directory: Path, links: list[Path]) -> None:
     for entry in source.iterdir():
         link = directory / entry.name
         if not link.exists():
             link.symlink_to(entry)
+            links.append(link)
         elif link.is_dir() and entry.is_dir():
-            _link_entries(entry, link)
+            _link_entries(entry, link, links)

@@ -32,6 +32,13 @@ class Workspace:
 
     spec: WorkspaceSpec
     exports: tuple[ExportRules, ...]
+    staging_limit: int
+    """The total size in bytes of the files that are copied for a staged task."""
+
+    @property
+    def root(self) -> str:
+        """The shared directory that contains the working directory, or an empty string."""
+        return next((export.path for export in self.exports if is_inside(self.spec.cwd, (export.path,))), "")
 
     def get_changed_cwd(self) -> str:
         """Return this process's working directory if it is no longer that of the workspace, or an empty string."""
@@ -98,7 +105,7 @@ def select_workspace() -> Workspace | None:
     spec = WorkspaceSpec(origin, str(cwd), tuple(SharedDirectory(item.path, item.writable) for item in exports))
     if problem := find_spec_problem(spec):
         raise ConfigurationError(f"Cannot share the workspace: {problem}. Change the settings computemesh.workspace.")
-    return Workspace(spec, tuple(exports))
+    return Workspace(spec, tuple(exports), config.get_bytes("workspace.staging-limit"))
 
 
 def _resolve(path: str, key: str) -> Path:
@@ -130,7 +137,8 @@ class ServerProcess:
             bufsize=0,
             start_new_session=True,  # An interrupt of the notebook must not stop the server.
         )
-        self._send(msgspec.json.encode(server.ServerSettings(str(credentials), workspace.exports)))
+        settings = server.ServerSettings(str(credentials), workspace.exports, workspace.staging_limit)
+        self._send(msgspec.json.encode(settings))
         self._connected = False
 
     @property

@@ -51,12 +51,14 @@ def _raise(error: OSError) -> NoReturn:
     raise error
 
 
-def _is_partial(path: str) -> bool:
+def is_partial(path: str) -> bool:
+    """Return whether a file is the unpublished replacement of another one."""
     return path.rpartition("/")[2].startswith(PARTIAL_PREFIX)
 
 
-def _is_cacheable(descriptor: int, attributes: Attributes) -> bool:
-    if time.time_ns() - attributes.ctime < TIMESTAMP_RESOLUTION or not hasattr(fcntl, "F_SETLEASE"):
+def is_cacheable(descriptor: int, ctime: int) -> bool:
+    """Return whether any later change of an open file will also change its `ctime`, which is in nanoseconds."""
+    if time.time_ns() - ctime < TIMESTAMP_RESOLUTION or not hasattr(fcntl, "F_SETLEASE"):
         return False
     # A process that has mapped the file can change it without a new timestamp. A read lease proves that none has.
     try:
@@ -70,7 +72,7 @@ def _is_cacheable(descriptor: int, attributes: Attributes) -> bool:
 class FileServer:
     """Serves the directories that `exports` describe. Thread-safe.
 
-    The process must ignore SIGIO, which the kernel sends if another process opens a file during `_is_cacheable`.
+    The process must ignore SIGIO, which the kernel sends if another process opens a file during `is_cacheable`.
     """
 
     def __init__(self, exports: Sequence[ExportRules]) -> None:
@@ -87,6 +89,8 @@ class FileServer:
         """Return the response to a request."""
         if isinstance(request.operation, messages.Query):
             return self._apply(request.operation)
+        if not isinstance(request.operation, messages.Change):
+            return Response.from_errno(errno.ENOSYS)
         with self._change_lock:
             if request.id not in self._responses:
                 self._responses[request.id] = response = self._apply(request.operation)
@@ -98,7 +102,7 @@ class FileServer:
 
     def _record_source(self, change: messages.Change) -> None:
         path = os.fsdecode(change.target if isinstance(change, messages.Rename) else change.path)
-        if self._find_export(path).is_protected(path):
+        if self.find_export(path).is_protected(path):
             with suppress(OSError):
                 self._created_sources[path] = _describe(os.lstat(path))
 
@@ -121,14 +125,14 @@ class FileServer:
                 case messages.OpenForReading():
                     return self._open_for_reading(path, operation.version)
                 case messages.Read():
-                    with self._open(path, os.O_RDONLY, operation.inode) as descriptor:
+                    with self.open(path, os.O_RDONLY, operation.inode) as descriptor:
                         size = min(operation.size, messages.BLOCK_SIZE)
                         return Response(data=os.pread(descriptor, size, operation.offset))
                 case messages.Write():
                     return self._write(path, operation)
                 case messages.OpenForWriting():
                     create = 0 if operation.mode is None else os.O_CREAT | (os.O_EXCL if operation.exclusive else 0)
-                    with self._open(path, os.O_WRONLY | create, mode=operation.mode or 0) as descriptor:
+                    with self.open(path, os.O_WRONLY | create, mode=operation.mode or 0) as descriptor:
                         return Response(attributes=_describe_open(descriptor))
             with self._namespace_lock:
                 return self._apply_to_name(path, operation) or Response()
@@ -168,7 +172,8 @@ class FileServer:
 
     # Access checks
 
-    def _find_export(self, path: str) -> ExportRules:
+    def find_export(self, path: str) -> ExportRules:
+        """Return the shared directory that contains a normalized path. Raise `PermissionError` if there is none."""
         if os.path.normpath(path) == path:
             for export in self._exports:
                 if is_inside(path, (export.path,)):
@@ -177,7 +182,7 @@ class FileServer:
 
     def _check_visible(self, path: str, is_directory: bool = False) -> ExportRules:
         """Raise `OSError` unless nodes may see `path`. Nodes resolve symbolic links, so no parent may be one."""
-        export = self._find_export(path)
+        export = self.find_export(path)
         current = export.path
         for name in path[len(current) :].split("/")[1:]:
             current = f"{current}/{name}"
@@ -188,7 +193,7 @@ class FileServer:
                 if not is_last:
                     raise
                 mode = stat.S_IFDIR if is_directory else stat.S_IFREG
-            if _is_hidden(export, current, mode) or (stat.S_ISLNK(mode) and not is_last):
+            if is_hidden(export, current, mode) or (stat.S_ISLNK(mode) and not is_last):
                 _fail(errno.EACCES)
             # On the node, a link that leaves the workspace would look like a missing file.
             if stat.S_ISLNK(mode) and not is_inside(os.path.realpath(path), (item.path for item in self._exports)):
@@ -201,11 +206,17 @@ class FileServer:
             _fail(errno.EROFS)
         if path == export.path:
             _fail(errno.EACCES)
-        if export.is_protected(path) and Path(path).is_file() and not self._is_created(path):
+        if not self.may_change(export, path):
             _fail(errno.EACCES)
 
+    def may_change(self, export: ExportRules, path: str) -> bool:
+        """Return whether nodes may change a visible path."""
+        is_source = export.is_protected(path) and Path(path).is_file() and not self._is_created(path)
+        return export.writable and not is_source
+
     @contextmanager
-    def _open(self, path: str, flags: int, inode: int | None = None, mode: int = 0) -> Iterator[int]:
+    def open(self, path: str, flags: int, inode: int | None = None, mode: int = 0) -> Iterator[int]:
+        """Open a file that nodes may use, and yield its descriptor. With `inode`, it must still be that file."""
         with self._namespace_lock:
             try:
                 (self._check_writable if flags & os.O_WRONLY else self._check_visible)(path)
@@ -222,14 +233,14 @@ class FileServer:
     # Operations
 
     def _open_for_reading(self, path: str, cached: Attributes | None) -> Response:
-        with self._open(path, os.O_RDONLY) as descriptor:
+        with self.open(path, os.O_RDONLY) as descriptor:
             attributes = _describe_open(descriptor)
             inline = attributes.size <= MAX_INLINE_SIZE and attributes != cached
             data = os.pread(descriptor, attributes.size, 0) if inline else b""
-            return Response(attributes=attributes, data=data, cacheable=_is_cacheable(descriptor, attributes))
+            return Response(attributes=attributes, data=data, cacheable=is_cacheable(descriptor, attributes.ctime))
 
     def _write(self, path: str, write: messages.Write) -> Response:
-        with self._open(path, os.O_WRONLY | (os.O_APPEND if write.offset is None else 0), write.inode) as descriptor:
+        with self.open(path, os.O_WRONLY | (os.O_APPEND if write.offset is None else 0), write.inode) as descriptor:
             os.lseek(descriptor, write.offset or 0, os.SEEK_SET)
             remaining = memoryview(write.data)
             while remaining:  # A short write precedes the error of a full disk.
@@ -239,13 +250,13 @@ class FileServer:
     def _list(self, path: str, after: bytes) -> Response:
         if Path(path).is_symlink():
             _fail(errno.ENOTDIR)
-        export = self._find_export(path)
+        export = self.find_export(path)
         entries: list[tuple[bytes, int]] = []
         for name in sorted(name for name in os.listdir(os.fsencode(path)) if name > after):  # noqa: PTH208 - bytes
             child = f"{path}/{os.fsdecode(name)}"
             with suppress(FileNotFoundError):
                 mode = os.lstat(child).st_mode
-                if not _is_partial(child) and not _is_hidden(export, child, mode):
+                if not is_partial(child) and not is_hidden(export, child, mode):
                     entries.append((name, stat.S_IFMT(mode)))
             if len(entries) == messages.MAX_LISTED_ENTRIES:
                 break
@@ -265,7 +276,7 @@ class FileServer:
             return Response(attributes=_describe_open(file.fileno()), data=os.fsencode(partial))
 
     def _publish(self, path: str, partial: str) -> None:
-        if not _is_partial(partial):
+        if not is_partial(partial):
             _fail(errno.EINVAL)
         self._rename(partial, path)
         self._partials.discard(partial)
@@ -281,11 +292,12 @@ class FileServer:
         Path(path).replace(target)
 
 
-def _is_hidden(export: ExportRules, path: str, mode: int) -> bool:
+def is_hidden(export: ExportRules, path: str, mode: int) -> bool:
+    """Return whether nodes must not see a path with this file type. Its parents are not considered."""
     if stat.S_ISDIR(mode):
         return export.is_excluded(path, True) or has_marker(path)
     is_special = not (stat.S_ISREG(mode) or stat.S_ISLNK(mode))
-    return is_special or (not _is_partial(path) and export.is_excluded(path, False))
+    return is_special or (not is_partial(path) and export.is_excluded(path, False))
 
 
 def _read_link(link: Path) -> Path:
@@ -307,7 +319,7 @@ def _set_attributes(path: str, change: messages.SetAttributes) -> None:
 
 def _remove_directory(directory: Path) -> None:
     # Nodes do not see the partial files that lost attempts have left.
-    if not directory.is_symlink() and all(_is_partial(entry.name) for entry in directory.iterdir()):
+    if not directory.is_symlink() and all(is_partial(entry.name) for entry in directory.iterdir()):
         for entry in directory.iterdir():
             entry.unlink()
     directory.rmdir()

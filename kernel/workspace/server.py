@@ -20,7 +20,9 @@ import msgspec
 
 from computemesh.kernel.workspace.files import FileServer
 from computemesh.kernel.workspace.rules import ExportRules
+from computemesh.kernel.workspace.staging import Stager
 from computemesh.protocol.workspace import Hello, Purpose, Request
+from computemesh.workspace.blocks import BlockClient
 from computemesh.workspace.connection import Connector
 
 CONNECTIONS = 16
@@ -32,13 +34,14 @@ LEAVE_TIMEOUT = 3.0  # seconds
 
 
 class ServerSettings(msgspec.Struct, frozen=True):
-    """The directory of the cluster's credentials, and the directories to serve."""
+    """The directory of the cluster's credentials, and the directories to serve. `staging_limit` is in bytes."""
 
     credentials: str
     exports: tuple[ExportRules, ...]
+    staging_limit: int
 
 
-def serve_connection(connector: Connector, name: str, files: FileServer, connected: threading.Event) -> None:
+def serve_connection(connector: Connector, name: str, stager: Stager, connected: threading.Event) -> None:
     """Answer requests on one connection, and replace it whenever it fails. Never returns."""
     delay = MIN_RETRY_DELAY
     while True:
@@ -47,7 +50,7 @@ def serve_connection(connector: Connector, name: str, files: FileServer, connect
             connected.set()
             delay = MIN_RETRY_DELAY
             while True:
-                relay.send(files.handle(msgspec.msgpack.decode(relay.receive(), type=Request)))
+                relay.send(stager.handle(msgspec.msgpack.decode(relay.receive(), type=Request)))
         time.sleep(delay)
         delay = min(2 * delay, MAX_RETRY_DELAY)
 
@@ -66,10 +69,11 @@ def _main() -> None:
     parent, name = os.getppid(), secrets.token_hex(8)
     settings = msgspec.json.decode(sys.stdin.buffer.readline(), type=ServerSettings)
     connector, files, connected = Connector(Path(settings.credentials)), FileServer(settings.exports), threading.Event()
+    stager = Stager(files, BlockClient(Path(settings.credentials)), settings.staging_limit)
 
     def start() -> None:
         for index in range(CONNECTIONS):
-            threading.Thread(target=serve_connection, args=(connector, name, files, connected), daemon=True).start()
+            threading.Thread(target=serve_connection, args=(connector, name, stager, connected), daemon=True).start()
             if index == 0:
                 connected.wait()
                 with suppress(OSError):

@@ -200,6 +200,16 @@ def execute_task(task: Task, data: Mapping[Key, object], time_delay: float) -> d
     return distributed.worker._run_task_simple(task, data, time_delay)  # type: ignore[arg-type, return-value]
 
 
+def wrap_task_calls(wrapper: Callable[[Callable[[], object]], object]) -> None:
+    """Run each synchronous task of this process as ``wrapper(task)``. An error of the wrapper fails the task."""
+    original: Callable[..., object] = distributed.worker._run_task_simple
+
+    def run_task(task: Callable[[object], object], data: object, time_delay: float) -> object:
+        return original(lambda data: wrapper(partial(task, data)), data, time_delay)
+
+    distributed.worker._run_task_simple = run_task  # type: ignore[assignment]
+
+
 class _NoWorker:
     """Replaces the context variable that `distributed.get_worker` reads."""
 

@@ -11,11 +11,12 @@ from distributed.diagnostics.plugin import WorkerPlugin
 from tornado.ioloop import PeriodicCallback
 
 from computemesh.models.workspace import AccessMode
+from computemesh.node_agent.worker.dask_compat import wrap_task_calls
 from computemesh.protocol.dask_extensions import WORKSPACE_METRIC
-from computemesh.runtime.workspace import SHARED_TMP, enter_workspace, get_access
+from computemesh.runtime.workspace import SHARED_TMP, call_staged, enter_workspace, find_unmounted_directory, get_access
+from computemesh.utils.formatting import format_names
 
 CHECK_INTERVAL = 0.5  # seconds
-MAX_LISTED_FILES = 5
 
 
 class WorkspacePlugin(WorkerPlugin):
@@ -40,6 +41,8 @@ class WorkspacePlugin(WorkerPlugin):
             directories.append(Path(SHARED_TMP))
         self._known = {directory: _list_names(directory) for directory in directories}
         enter_workspace(is_worker=True)
+        if find_unmounted_directory() is not None:
+            wrap_task_calls(call_staged)
 
     def setup(self, worker: Worker) -> None:
         """Add the metric and the periodic check."""
@@ -59,10 +62,9 @@ class WorkspacePlugin(WorkerPlugin):
             known |= names
             paths += sorted(str(directory / name) for name in names)
         if paths:
-            listed = ", ".join(paths[:MAX_LISTED_FILES]) + (" and more" if len(paths) > MAX_LISTED_FILES else "")
             text = (
-                f"Tasks wrote {listed} on node {worker.name}. Files outside the workspace are not copied to this "
-                "machine, and will be discarded. Write results to the project directory."
+                f"Tasks wrote {format_names(paths)} on node {worker.name}. Files outside the workspace are not "
+                "copied to this machine, and will be discarded. Write results to the project directory."
             )
             worker.log_event("print", {"args": (text,), "file": 2})
 

@@ -68,12 +68,6 @@ class _FileLock(ctypes.Structure):  # struct flock
     )
 
 
-def _get_attributes(response: Response) -> Attributes:
-    if response.attributes is None:
-        raise OSError(errno.EIO, "The response has no attributes")
-    return response.attributes
-
-
 class WorkspaceFileSystem:
     """The operations of one mount, with the signatures of ``mfusepy.Operations``. Paths are relative to the mount.
 
@@ -150,7 +144,7 @@ class WorkspaceFileSystem:
         elif unpublished := [file for file in self._find_open(target) if file.partial]:
             attributes = unpublished[-1].attributes
         else:
-            attributes = _get_attributes(self._call(messages.Stat(self._locate(path))))
+            attributes = self._call(messages.Stat(self._locate(path))).get_attributes()
         return {
             "st_mode": attributes.mode,
             "st_size": attributes.size,
@@ -252,13 +246,13 @@ class WorkspaceFileSystem:
         cached = self._cached_versions.pop(target, None)
         if info.flags & os.O_TRUNC and not exclusive and not append:
             response = self._call(messages.CreateReplacement(target, 0o666 if mode is None else mode))
-            file = OpenFile(self._remote, target, _get_attributes(response), partial=response.data)
+            file = OpenFile(self._remote, target, response.get_attributes(), partial=response.data)
         elif access == os.O_RDONLY and mode is None:
             response = self._call(messages.OpenForReading(self._synchronize(path), cached))
-            file = OpenFile(self._remote, target, _get_attributes(response), data=response.data)
+            file = OpenFile(self._remote, target, response.get_attributes(), data=response.data)
         else:
             response = self._call(messages.OpenForWriting(self._synchronize(path), mode, exclusive))
-            file = OpenFile(self._remote, target, _get_attributes(response), append=append)
+            file = OpenFile(self._remote, target, response.get_attributes(), append=append)
             if info.flags & os.O_TRUNC:
                 self._call(messages.SetAttributes(target, size=0))
                 file.set_size(0)
@@ -364,7 +358,7 @@ class WorkspaceFileSystem:
         # The previous holder may have changed the file. The kernel discards its cache when it sees the new attributes.
         file.drop_read_buffers()
         with suppress(FileNotFoundError):
-            attributes = _get_attributes(self._call(messages.OpenForReading(file.partial or file.path)))
+            attributes = self._call(messages.OpenForReading(file.partial or file.path)).get_attributes()
             if attributes.inode == file.attributes.inode:
                 file.attributes = attributes
 

@@ -52,10 +52,12 @@ SCHEDULER_CONFIG = {
 class ClusterScheduler(Scheduler):
     """A scheduler that peers reach through the driver's router. Its own listener is on the loopback interface."""
 
-    def __init__(self, security: ClusterSecurity) -> None:
+    def __init__(self, security: ClusterSecurity, store: Path) -> None:
         self._advertised_address = security.scheduler_address
         grace_period = config.get_seconds("clusters.client-grace-period")
-        self.workspace = WorkspaceRelay(security, lambda node: node in self.aliases, grace_period)
+        # The driver restarts a scheduler whose files exceed its memory limit.
+        store_limit = config.get_bytes("clusters.scheduler-memory") // 2
+        self.workspace = WorkspaceRelay(security, lambda node: node in self.aliases, grace_period, store, store_limit)
         with dask.config.set(SCHEDULER_CONFIG):
             super().__init__(protocol="tls", host="127.0.0.1", port=0, security=security, dashboard=False, preload=[])
 
@@ -120,7 +122,7 @@ async def serve(
     settings = ClusterSettings(directory, link, configuration)
     link.configured.connect(settings.update)
     plugin = MeshPlugin(monitor_workers=False, user=configuration.user)
-    scheduler = ClusterScheduler(settings.security)
+    scheduler = ClusterScheduler(settings.security, directory / "staged")
     if plots_socket is not None:
         link.list_plots = DaskDashboardServer(scheduler, plots_socket).list_plots
     async with scheduler:

@@ -10,13 +10,15 @@ import errno
 import logging
 import socket
 import ssl
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
+from pathlib import Path
 
 import msgspec
 
 from computemesh.protocol import workspace as messages
 from computemesh.protocol.workspace import Hello, Purpose, Response
+from computemesh.scheduler_plugin.server.staging_area import StagingArea
 from computemesh.security.certificates import Role, parse_peer
 from computemesh.security.dask_tls import ClusterSecurity
 from computemesh.workspace.connection import CONNECT_TIMEOUT, enable_keepalive
@@ -27,7 +29,7 @@ logger = logging.getLogger("computemesh.scheduler_plugin")
 MAX_CLIENT_HELLO_SIZE = 2**14 + 5
 REGISTRATION_TIMEOUT = 30.0
 """Seconds that a request waits for its node's worker to register again."""
-REGISTRATION_POLL_INTERVAL = 0.1
+POLL_INTERVAL = 0.1  # seconds
 
 
 def is_workspace_connection(connection: socket.socket) -> bool:
@@ -73,23 +75,37 @@ class WorkspaceRelay:
         Returns whether a node has a registered worker. Other nodes' attempts are obsolete, and must not change files.
     grace_period
         Seconds that a request waits for an unreachable client.
+    store, store_limit
+        The directory for staged files, and its size limit in bytes.
     """
 
-    def __init__(self, security: ClusterSecurity, has_worker: Callable[[str], bool], grace_period: float) -> None:
+    def __init__(
+        self,
+        security: ClusterSecurity,
+        has_worker: Callable[[str], bool],
+        grace_period: float,
+        store: Path,
+        store_limit: int,
+    ) -> None:
         self._verifier, self._has_worker, self._grace_period = security.verifier, has_worker, grace_period
         self._context: ssl.SSLContext = security.get_listen_args("scheduler")["ssl_context"]
         self._context.set_alpn_protocols([messages.ALPN_PROTOCOL])
         self._idle: list[_Peer] = []
+        self._connections: set[_Peer] = set()  # Of file servers, both idle and busy.
         self._servers: set[str] = set()
         self._all_left = False
         self._changed = asyncio.Condition()
         self._locks = LockTable()
         self._tasks: set[asyncio.Task[None]] = set()
         self.relayed_bytes = 0
+        self._staging = StagingArea(store, store_limit, self)
 
     def accept(self, connection: socket.socket) -> None:
         """Serve a connection whose TLS handshake has not started."""
-        task = asyncio.create_task(self._serve(connection))
+        self._start(self._serve(connection))
+
+    def _start(self, coroutine: Coroutine[None, None, None]) -> None:
+        task = asyncio.create_task(coroutine)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
@@ -116,14 +132,18 @@ class WorkspaceRelay:
         holder = parse_peer(peer.certificate)
         # Tasks have a node's certificate, so they cannot pose as the client.
         role = Role.USER if hello.purpose in (Purpose.SERVE, Purpose.LEAVE) else Role.NODE
+        if holder is not None and hello.purpose is Purpose.STAGING:
+            await self._serve_staging(peer, holder.name if holder.role is not Role.USER else "")
         if holder is None or holder.role is not role:
             raise PermissionError(f"Only a {role} may open a connection for {hello.purpose!r}.")
         if hello.purpose is Purpose.SERVE:
             peer.server, self._all_left = hello.server, False
             self._servers.add(hello.server)
             self._idle = [other for other in self._idle if not other.closed()]
+            self._connections = {peer, *(other for other in self._connections if not other.closed())}
             await peer.send(b"")
             await self._release(peer)
+            self._start(self._staging.deliver())
         elif hello.purpose is Purpose.LEAVE:
             await self._remove_server(hello.server)
             await peer.send(msgspec.msgpack.encode(bool(self._servers)))
@@ -143,6 +163,30 @@ class WorkspaceRelay:
         async with self._changed:
             self._changed.notify_all()
 
+    async def _serve_staging(self, peer: _Peer, node: str) -> None:
+        while True:
+            request = msgspec.msgpack.decode(await peer.receive(), type=messages.StagingRequest)
+            is_obsolete = bool(node) and not await self._wait_for_worker(node)
+            response = Response.from_errno(errno.ESTALE) if is_obsolete else await self._staging.handle(request)
+            await peer.send(msgspec.msgpack.encode(response))
+
+    async def _wait_for_worker(self, node: str) -> bool:
+        """Return whether the node has a registered worker, or gets one within `REGISTRATION_TIMEOUT`."""
+        for _ in range(round(REGISTRATION_TIMEOUT / POLL_INTERVAL)):
+            if self._has_worker(node):
+                return True
+            await asyncio.sleep(POLL_INTERVAL)
+        return False
+
+    async def try_exchange(self, request: bytes) -> bytes | None:
+        """Send a request of the scheduler itself. Return the response, or None if no file server is connected."""
+        while not all(server.closed() for server in self._connections):
+            if not self._idle:
+                await asyncio.sleep(POLL_INTERVAL)
+            elif (response := await self._exchange(self._idle.pop(), request)) is not None:
+                return response
+        return None
+
     async def _serve_locks(self, peer: _Peer) -> None:
         try:
             while True:
@@ -152,12 +196,10 @@ class WorkspaceRelay:
             self._locks.release(peer)
 
     async def _relay(self, origin: _Peer, node: str, request: bytes) -> bytes:
-        error = errno.ESTALE
+        if not await self._wait_for_worker(node):
+            return msgspec.msgpack.encode(Response.from_errno(errno.ESTALE))
+        error = errno.ETIMEDOUT
         with suppress(TimeoutError):
-            async with asyncio.timeout(REGISTRATION_TIMEOUT):
-                while not self._has_worker(node):  # noqa: ASYNC110 - this happens only during a reconnect
-                    await asyncio.sleep(REGISTRATION_POLL_INTERVAL)
-            error = errno.ETIMEDOUT
             async with asyncio.timeout(self._grace_period):
                 while (server := await self._acquire()) is not None:
                     # The attempt may have ended while the client was unreachable.

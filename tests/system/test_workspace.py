@@ -7,7 +7,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import nbformat
@@ -273,20 +273,165 @@ class TestMount:
         finally:
             subprocess.run(["umount", "--lazy", tmp_path], check=True)
 
-    def test_other_node_takes_over(self, harness, tmp_path):
-        (tmp_path / "in.txt").write_text("data")
-        try:
-            with start_kernel(tmp_path, harness.get_home("alice")) as kernel:
-                kernel.run(IMPORTS + "client = Client(); from computemesh.workspace import grants")
-                # Without the grant, the node does not recognize the client's machine as its own.
-                kernel.run("grants._get_grant_file('alice', client.cluster.session.workspace.spec).unlink()")
-                harness.start_node("plain", DASK_COMPUTEMESH__AGENT__SANDBOX="landlock")
-                kernel.run("client.cluster.scale(3); client.wait_for_workers(3)")
-                error = kernel.execute("mesh.submit(lambda: open('in.txt').read(), nodes='plain').result()").error
-                assert f"Node plain cannot use {tmp_path}/in.txt: it cannot mount the workspace" in error, error
-                kernel.run("import pyarrow")
-                for read in ("open('in.txt').read()", "pyarrow.OSFile('in.txt').read().decode()"):
-                    values = kernel.value(f"client.gather(client.map(lambda i: time.sleep(0.1) or {read}, range(12)))")
-                    assert values == ["data"] * 12
-        finally:
-            harness.stop("plain")
+    def test_job_outlives_client(self, harness, tmp_path):
+        check_job_outlives_client(harness, tmp_path, "desk")
+
+
+@contextmanager
+def start_unmounted_node(harness: MeshHarness, kernel: Kernel) -> Iterator[None]:
+    """Add the node ``plain``, which can neither mount the kernel's workspace nor use it directly."""
+    kernel.run(IMPORTS + "client = Client(); from computemesh.workspace import grants")
+    # Without the grant, the node does not recognize the client's machine as its own.
+    kernel.run("grants._get_grant_file('alice', client.cluster.session.workspace.spec).unlink()")
+    harness.start_node("plain", DASK_COMPUTEMESH__AGENT__SANDBOX="landlock")
+    try:
+        kernel.run("client.cluster.scale(3); mesh.submit(abs, -1, nodes='plain').result()")
+        yield
+    finally:
+        harness.stop("plain")
+
+
+def check_job_outlives_client(harness: MeshHarness, project: Path, node: str) -> None:
+    """Run one task while the notebook is connected, and two after it has exited."""
+    (project / "in.txt").write_text("data")
+    (project / "log.txt").write_text("0")
+    home = harness.get_home("alice")
+    with ExitStack() as stack:
+        with start_kernel(project, home) as kernel:
+            if node == "plain":
+                stack.enter_context(start_unmounted_node(harness, kernel))
+            kernel.run(
+                IMPORTS
+                + """
+client = Client()
+def convert(index):
+    if index:
+        Event("go").wait()
+    import pyarrow
+    Path("out").mkdir(exist_ok=True)
+    Path(f"out/{index}.txt").write_bytes(pyarrow.OSFile("in.txt").read().upper())
+    with open("log.txt", "a") as log:
+        log.write("+")
+    return index
+"""
+            )
+            kernel.run(f"mesh.submit(convert, 0, job='first', nodes={node!r}).result()")
+            assert (project / "out/0.txt").read_text() == "DATA"
+            kernel.run(f"mesh.map(convert, [1, 2], job='later', nodes={node!r})")
+        elsewhere = project.with_name(f"{project.name}-other")
+        elsewhere.mkdir()
+        with start_kernel(elsewhere, home) as kernel:
+            kernel.run(IMPORTS + "job = mesh.job('later'); Event('go', job.futures[0].client).set()")
+            result = kernel.run("job.result()")
+            assert (result.value, "out/1.txt, out/2.txt are still on the cluster" in result.text) == ("[1, 2]", True)
+            kernel.run("job.download_files('copy')")
+        assert (elsewhere / "copy/out/2.txt").read_text() == "DATA"
+        assert not (project / "out/2.txt").exists()
+        with start_kernel(project, home) as kernel:
+            assert "still on the cluster" not in kernel.run(IMPORTS + "mesh.job('later').result()").text
+            kernel.run("mesh.job('later').forget(); mesh.job('first').forget()")
+    assert [(project / name).read_text() for name in ("out/1.txt", "out/2.txt", "log.txt")] == ["DATA", "DATA", "0+++"]
+
+
+@pytest.mark.workspace
+def test_staged_job_outlives_client(harness, tmp_path):
+    check_job_outlives_client(harness, tmp_path, "plain")
+
+
+@pytest.mark.workspace
+class TestStaging:
+    @pytest.fixture(scope="class")
+    def project(self, tmp_path_factory):
+        project = tmp_path_factory.mktemp("staged")
+        (project / "notebooks").mkdir()
+        for name, text in {
+            ".meshignore": "secret*",
+            "secret.csv": "1",
+            "model.py": "",
+            "large": "x" * 3_000_000,
+        }.items():
+            (project / name).write_text(text)
+        return project
+
+    @pytest.fixture(scope="class")
+    def kernel(self, harness, project):
+        limit = {"DASK_COMPUTEMESH__WORKSPACE__STAGING_LIMIT": "2 MB"}
+        home = harness.get_home("alice")
+        with start_kernel(project / "notebooks", home, **limit) as kernel, start_unmounted_node(harness, kernel):
+            kernel.run(
+                """
+                    import h5py, pyarrow, subprocess
+                    def in_thread(function):
+                        return client.submit(function, workers=["plain"], pure=False).result()
+                    def in_process(function):
+                        return mesh.submit(function, nodes="plain").result()
+                    """
+            )
+            yield kernel
+
+    @pytest.mark.parametrize("run", ["in_thread", "in_process"])
+    @pytest.mark.parametrize(
+        "read",
+        [
+            "open('../in.txt').read()",
+            "Path('../in.txt').resolve().read_text()",
+            "pyarrow.OSFile('../in.txt').read().decode()",
+            "subprocess.getoutput('cat ../in.txt')",
+            "''.join(open(name).read() for name in glob.glob('../in.txt'))",
+        ],
+    )
+    def test_reads_current_file(self, kernel, project, run, read):
+        for text in ("old", "new"):
+            (project / "in.txt").write_text(text)
+            assert kernel.value(f"{run}(lambda: {read})") == text
+
+    @pytest.mark.parametrize("run", ["in_thread", "in_process"])
+    def test_libraries(self, kernel, run):
+        kernel.run(
+            """
+            zarr.save("in.zarr", np.arange(1, 101))
+            with h5py.File("both.h5", "w") as file:
+                file["client"] = 1
+            def extend():
+                with h5py.File("both.h5", "a") as file:
+                    file["node"] = 2
+            """
+        )
+        assert kernel.value(f"{run}(lambda: int(zarr.load('in.zarr').sum()))") == 5050
+        kernel.run(f"{run}(extend)")
+        assert kernel.value("with h5py.File('both.h5') as file: names = list(file)\nnames") == ["client", "node"]
+
+    def test_cell_changes_files(self, kernel, project):
+        for name in ("moved", "removed"):
+            (project / "notebooks" / name).write_text(name)
+        kernel.run("%%mesh --where \"name == 'plain'\"\nos.mkdir('new'); os.rename('moved', 'new/moved'); os.remove('removed')")
+        assert (project / "notebooks/new/moved").read_text() == "moved"
+        assert not {"moved", "removed"} & {path.name for path in (project / "notebooks").iterdir()}
+
+    @pytest.mark.parametrize(
+        ("call", "message"),
+        [
+            ("open('{project}/model.py')", "it cannot mount the workspace"),
+            ("os.path.getsize('../large')", "staging-limit"),
+            ("pyarrow.OSFile('../large').read()", "Permission denied"),
+            ("os.path.exists('../secret.csv')", "is excluded"),
+            ("open('../model.py', 'w')", "Permission denied"),
+            ("Path('.env').write_text('x')", "cannot save"),
+            ("open('../../outside.txt', 'w')", "outside the workspace"),
+        ],
+    )
+    def test_unavailable_path_fails(self, kernel, project, call, message):
+        assert message in kernel.execute(f"in_process(lambda: {call.format(project=project)})").error
+
+    def test_other_node_takes_over(self, kernel, project):
+        for read in (
+            f"open('{project}/large').read()",
+            f"pyarrow.OSFile('{project}/large').read()",
+            "open('../large').read()",
+        ):
+            values = kernel.value(f"client.gather(client.map(lambda i: time.sleep(0.1) or len({read}), range(12)))")
+            assert values == [3_000_000] * 12
+
+    def test_task_without_files_needs_no_client(self, kernel):
+        with suspended(find_file_server(kernel)):
+            assert kernel.value("in_thread(lambda: 1), in_process(lambda: 2)") == (1, 2)

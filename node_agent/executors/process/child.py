@@ -35,6 +35,7 @@ from computemesh.node_agent.executors.process.preload import select_deferred
 from computemesh.node_agent.platforms.processes import get_peak_memory, reset_peak_memory
 from computemesh.runtime import cluster, env_vars
 from computemesh.runtime.module_tracker import ModuleTracker
+from computemesh.runtime.workspace import get_staged_size
 from computemesh.utils.directories import measure_size
 from computemesh.utils.time import install_steady_clock
 
@@ -72,7 +73,8 @@ class ResourceMonitor:
         self.peak_memory = 0
         if time.monotonic() >= self._next_measurement:
             self.peak_memory = get_peak_memory()
-            self.has_large_files = self._scratch is not None and measure_size(self._scratch) > MAX_SCRATCH_SIZE
+            size = 0 if self._scratch is None else measure_size(self._scratch)
+            self.has_large_files = size > MAX_SCRATCH_SIZE and size - get_staged_size() > MAX_SCRATCH_SIZE
             self._next_measurement = time.monotonic() + MEASUREMENT_INTERVAL
 
     def collect_garbage(self) -> None:
@@ -204,11 +206,14 @@ def serve(channel: ByteStream, translate_path: Callable[[str], str] = str, scrat
     import computemesh.runtime.multiprocessing_pickle
     import computemesh.runtime.output
     from computemesh.exceptions import RequestRejectedError
+    from computemesh.node_agent.worker.dask_compat import wrap_task_calls
     from computemesh.runtime.process_state import SavedProcessState
-    from computemesh.runtime.workspace import enter_workspace
+    from computemesh.runtime.workspace import call_staged, enter_workspace, find_unmounted_directory
 
     install_steady_clock()
     enter_workspace()
+    if find_unmounted_directory() is not None:
+        wrap_task_calls(call_staged)
     _install_client()
     computemesh.runtime.multiprocessing_pickle.install()
     send_lock = threading.Lock()

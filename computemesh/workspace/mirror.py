@@ -1,0 +1,410 @@
+"""A node's copy of a shared directory, for the tasks that cannot use a mount. This module does not import Dask."""
+
+from __future__ import annotations
+
+import errno
+import itertools
+import os
+import stat
+import tempfile
+import threading
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from functools import cached_property
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+
+from computemesh.exceptions import WorkspaceError
+from computemesh.models.staging import Blocks, CommitResult, Entry, EntryKind, FileChange, Snapshot, list_blocks
+from computemesh.models.workspace import AccessMode, DirectoryAccess, WorkspaceAccess, is_inside
+from computemesh.protocol import workspace as messages
+from computemesh.protocol.workspace import BLOCK_SIZE
+from computemesh.utils.directories import remove_tree
+from computemesh.workspace.blocks import BlockClient, hash_block
+from computemesh.workspace.connection import WorkspaceClient, explain_error
+
+MIRROR_SUFFIX = ".staged-workspace"
+"""Ends the name of a mirror's directory. Its subdirectory ``files`` repeats the client's absolute paths."""
+_lstat = os.lstat  # The path guard replaces this function.
+_DIRECTORIES = (EntryKind.DIRECTORY, EntryKind.UNLISTED)
+
+
+class _Version(NamedTuple):
+    """The state of a local path. Any change of a file changes it."""
+
+    mode: int
+    inode: int = 0
+    size: int = 0
+    mtime: int = 0
+    ctime: int = 0
+
+
+class _Copy(NamedTuple):
+    """A local path and its state on the client. `is_exact` is False if the two may differ."""
+
+    entry: Entry
+    version: _Version
+    is_exact: bool = True
+
+
+def _get_version(status: os.stat_result) -> _Version:
+    if stat.S_ISDIR(status.st_mode):
+        return _Version(stat.S_IFDIR)
+    return _Version(status.st_mode, status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns)
+
+
+class Mirror:
+    """One process's copy of `directory`. Thread-safe. Methods raise `WorkspaceError`.
+
+    The copy is visible only from `stage` until the last task has ended. An empty, read-only tree takes its place in
+    between, so that a task never reads outdated files. Tasks that use no files need no connection to the client.
+
+    Parameters
+    ----------
+    get_credentials
+        Returns the directory of the node's cluster credentials. A worker has none yet when it enters the mirror.
+    """
+
+    def __init__(
+        self, access: WorkspaceAccess, directory: DirectoryAccess, get_credentials: Callable[[], Path]
+    ) -> None:
+        self.directory, self._access, self._get_credentials = directory, access, get_credentials
+        parent = Path(tempfile.mkdtemp(MIRROR_SUFFIX, ".")).resolve()
+        self._base, self._spare = parent / "files", parent / "spare"
+        for tree in (self._base, self._spare):
+            Path(f"{tree}{access.cwd}").mkdir(parents=True)
+        for path in (self._base, *self._base.rglob("*")):
+            path.chmod(0o555)
+        for other in access.directories:
+            if other != directory and other.mode is not AccessMode.NONE:
+                link = Path(f"{self._spare}{other.path}")
+                link.parent.mkdir(parents=True, exist_ok=True)
+                link.symlink_to(other.path)
+        self._lock = threading.RLock()
+        self._transferring_thread: int | None = None
+        self._tasks = 0
+        self._is_job = False
+        self._manifest: Blocks = ()
+        self._snapshot = Snapshot({}, 0)
+        self._copies: dict[bytes, _Copy] = {}
+        self._appends: dict[bytes, bool] = {}  # Whether all opens of a file for writing were in append mode.
+        self.is_staged = False
+        self.staged_by: int | None = None
+        """The thread whose access has made the copy visible."""
+
+    @cached_property
+    def _store(self) -> BlockClient:
+        return BlockClient(self._get_credentials())
+
+    @cached_property
+    def _client(self) -> WorkspaceClient:
+        return WorkspaceClient(self._get_credentials())
+
+    @property
+    def in_task(self) -> bool:
+        """Whether a task is running."""
+        return self._tasks > 0
+
+    @property
+    def is_transferring(self) -> bool:
+        """Whether the calling thread is doing this object's own file access."""
+        return self._transferring_thread == threading.get_ident()
+
+    @property
+    def size(self) -> int:
+        """The size of the copied files in bytes."""
+        return sum(copy.version.size for copy in self._copies.values())
+
+    def locate(self, path: str) -> Path:
+        """Return the local path for an absolute path of the client."""
+        return Path(f"{self._base}{path}")
+
+    def translate(self, path: str) -> str:
+        """Return the client's path for a local one, or an empty string if that is not part of this mirror."""
+        base = str(self._base)
+        return (path[len(base) :] or "/") if is_inside(path, (base,)) else ""
+
+    def correct_cwd(self, cwd: str) -> str:
+        """Return the visible path of a working directory that another thread may be exchanging at this moment."""
+        parent, separator, rest = cwd.partition(f"{MIRROR_SUFFIX}/")
+        return f"{parent}{separator}{self._base.name}/{rest.partition('/')[2]}" if separator else cwd
+
+    def find_unstaged(self, path: str) -> Entry | None:
+        """Return the entry of the client's `path` or of a parent, if the mirror lacks its contents."""
+        name = self._get_name(path)
+        while True:
+            entry = self._snapshot.entries.get(name)
+            if entry is not None and entry.kind in (EntryKind.OMITTED, EntryKind.UNLISTED, EntryKind.HIDDEN):
+                return entry if self._is_placeholder(name, entry) else None
+            if not name:
+                return None
+            name = name.rpartition(b"/")[0]
+
+    def record_write(self, path: str, flags: int) -> None:
+        """Record that a task is about to open the client's `path` for writing, with the flags of open(2)."""
+        name = self._get_name(path)
+        self._appends[name] = self._appends.get(name, True) and bool(flags & os.O_APPEND) and not flags & os.O_TRUNC
+
+    def discard_placeholder(self, path: str, flags: int) -> None:
+        """Let a task overwrite an omitted file, if the flags of open(2) show that it needs none of its contents."""
+        name = self._get_name(path)
+        entry = self._snapshot.entries.get(name)
+        if flags & os.O_TRUNC and entry is not None and entry.kind is EntryKind.OMITTED and entry.mode & stat.S_IWUSR:
+            with self._lock, self._transfer("replace"):
+                if self._is_placeholder(name, entry):
+                    self._locate_name(name).unlink()
+
+    @contextmanager
+    def run_task(self) -> Iterator[None]:
+        """Send the changed files to the client after the block, unless it was interrupted."""
+        with self._lock:
+            if self.is_staged:  # The copy has been visible since an earlier task started.
+                self._update(is_shared=True)
+            self._tasks += 1
+        try:
+            try:
+                yield
+            except Exception:
+                self._commit()
+                raise
+            self._commit()
+        finally:
+            with self._lock:
+                self._tasks -= 1
+                if self.is_staged and not self._tasks:
+                    self._swap()
+
+    def stage(self, is_job: bool = False) -> None:
+        """Update the copy and make it visible, unless it is. Call this in `run_task`.
+
+        The task of a named job (`is_job`) exchanges its files with the scheduler, and never waits for the client.
+        """
+        with self._lock:
+            if not self.is_staged:
+                self._is_job = is_job
+                # Other threads must not see the copy before it is complete.
+                self._update(is_shared=False)
+                self._swap()
+                self.staged_by = threading.get_ident()
+
+    def _swap(self) -> None:
+        with self._transfer("stage"):
+            try:
+                was_inside = bool(self.translate(str(Path.cwd())))
+            except OSError:  # The task has removed its working directory.
+                was_inside = True
+            temporary = self._base.with_name("swap")
+            was_staged, self.is_staged, self.staged_by = self.is_staged, False, None
+            self._base.rename(temporary)
+            self._spare.rename(self._base)
+            temporary.rename(self._spare)
+            if was_inside:
+                self.locate(self._access.cwd).mkdir(parents=True, exist_ok=True)
+                os.chdir(self.locate(self._access.cwd))
+            self.is_staged = not was_staged
+
+    @contextmanager
+    def _transfer(self, action: str) -> Iterator[None]:
+        previous, self._transferring_thread = self._transferring_thread, threading.get_ident()
+        try:
+            yield
+        except OSError as error:
+            raise WorkspaceError(
+                f"Node {self._access.node} cannot {action} the files of {self.directory.path}: {explain_error(error)}."
+            ) from None
+        finally:
+            self._transferring_thread = previous
+            self._store.close()  # An open connection would prevent migration.
+            self._client.close()
+
+    def _get_name(self, path: str) -> bytes:
+        return os.fsencode(path[len(self.directory.path) + 1 :])
+
+    def _locate_name(self, name: bytes) -> Path:
+        return Path(f"{self._base if self.is_staged else self._spare}{self.directory.path}", os.fsdecode(name))
+
+    def _is_placeholder(self, name: bytes, entry: Entry) -> bool:
+        if entry.kind is not EntryKind.OMITTED:
+            return True
+        with suppress(OSError):
+            return name in self._copies and self._copies[name].version == _get_version(_lstat(self._locate_name(name)))
+        return False
+
+    def _scan(self) -> dict[bytes, _Version]:
+        """Return the state of each local path. A directory precedes its entries."""
+        versions, directories = {}, [b""]
+        for directory in directories:
+            if (copy := self._copies.get(directory)) is not None and copy.entry.kind is EntryKind.UNLISTED:
+                continue
+            with suppress(FileNotFoundError), os.scandir(self._locate_name(directory)) as children:
+                for child in children:
+                    name = (directory + b"/" + os.fsencode(child.name)).removeprefix(b"/")
+                    with suppress(FileNotFoundError):
+                        if child.name != "__pycache__":
+                            versions[name] = version = _get_version(_lstat(child.path))
+                            if stat.S_ISDIR(version.mode):
+                                directories.append(name)
+        return versions
+
+    # From the client to the node
+
+    def _update(self, is_shared: bool) -> None:
+        """Make the copy equal to the client's files. With `is_shared`, keep the changes of the running tasks."""
+        with self._transfer("stage"):
+            root = os.fsencode(self.directory.path)
+            if self._is_job:
+                data = self._store.call(messages.GetJobSnapshot(root))
+            else:
+                data = self._client.call(messages.TakeSnapshot(root)).data
+            if (manifest := msgspec.msgpack.decode(data, type=Blocks)) != self._manifest:
+                self._snapshot, self._manifest = self._store.load(manifest, Snapshot), manifest
+            wanted = {
+                name: entry
+                for name, entry in self._snapshot.entries.items()
+                if name and entry.kind is not EntryKind.HIDDEN
+            }
+            self._download(self._remove_outdated(wanted, is_shared))
+
+    def _remove_outdated(self, wanted: Mapping[bytes, Entry], is_shared: bool) -> dict[bytes, Entry]:
+        """Remove the local paths that the client lacks. Return the entries that must be written."""
+        local, outdated = self._scan(), dict(wanted)
+        if is_shared:
+            outdated = {name: entry for name, entry in wanted.items() if name in local or name not in self._copies}
+        else:
+            self._copies = {name: copy for name, copy in self._copies.items() if name in local}
+            self._appends.clear()
+        for name, version in reversed(local.items()):
+            copy, entry = self._copies.get(name), wanted.get(name)
+            is_changed = copy is None or copy.version != version
+            if (is_shared and is_changed) or (entry is not None and copy == _Copy(entry, version)):
+                outdated.pop(name, None)
+            elif entry is None or (entry.kind in _DIRECTORIES) != stat.S_ISDIR(version.mode):
+                path = self._locate_name(name)
+                if not (is_shared and stat.S_ISDIR(version.mode) and any(path.iterdir())):
+                    remove_tree(path)
+                    self._copies.pop(name, None)
+        return outdated
+
+    def _download(self, entries: Mapping[bytes, Entry]) -> None:
+        names = sorted(entries)
+        blocks = self._store.download(digest for name in names for digest in entries[name].blocks)
+        for name in names:
+            path, entry = self._locate_name(name), entries[name]
+            path.parent.mkdir(parents=True, exist_ok=True)
+            if entry.kind in _DIRECTORIES:
+                if entry.kind is EntryKind.UNLISTED:
+                    remove_tree(path)
+                    self._copies = {key: copy for key, copy in self._copies.items() if not key.startswith(name + b"/")}
+                path.mkdir(exist_ok=True)
+                path.chmod(0o755 if entry.kind is EntryKind.DIRECTORY else 0)
+            else:
+                temporary = self._base.with_name("download")
+                temporary.unlink(missing_ok=True)
+                self._create(temporary, name, entry, itertools.islice(blocks, len(entry.blocks)))
+                temporary.replace(path)  # Another task may be reading the previous version.
+            self._copies[name] = _Copy(entry, _get_version(_lstat(path)))
+
+    def _create(self, path: Path, name: bytes, entry: Entry, blocks: Iterator[bytes]) -> None:
+        if entry.kind is EntryKind.LINK:
+            path.symlink_to(os.fsdecode(entry.target))
+        elif entry.kind is EntryKind.OMITTED and self.directory.mode is AccessMode.MOUNT:
+            path.symlink_to(f"{self.directory.path}/{os.fsdecode(name)}")
+        else:
+            with path.open("wb") as file:
+                file.writelines(blocks)
+            os.utime(path, ns=(entry.mtime, entry.mtime))
+            # A library that opens an omitted file from C must not find it missing or empty.
+            path.chmod(entry.mode | stat.S_IRUSR if entry.kind is EntryKind.FILE else 0)
+
+    # From the node to the client
+
+    def _commit(self) -> None:
+        with self._lock:
+            if self.is_staged:
+                self._save_changes()
+
+    def _save_changes(self) -> None:
+        with self._transfer("save"):
+            local = self._scan()
+            removed = sorted(self._copies.keys() - local.keys(), reverse=True)
+            changed = [name for name in local if name not in self._copies or self._copies[name].version != local[name]]
+            if changed and self._tasks > 1:
+                unfinished = _list_open_files()
+                changed = [name for name in changed if str(self._locate_name(name)) not in unfinished]
+            changes = [FileChange(name, None, self._copies[name].entry) for name in removed]
+            changes += self._upload({name: local[name] for name in changed})
+            if not changes:
+                return
+            result = self._send(changes)
+            for change in changes:
+                self._copies.pop(change.path, None)
+                if change.entry is not None and change.path in local:
+                    is_exact = not change.append and change.path not in result.rejected
+                    self._copies[change.path] = _Copy(change.entry, local[change.path], is_exact)
+            if result.rejected:
+                name, reason = next(iter(result.rejected.items()))
+                raise WorkspaceError(
+                    f"Node {self._access.node} cannot save {self.directory.path}/{os.fsdecode(name)}: {reason}. Tasks "
+                    "cannot change hidden paths, existing source files or a read-only directory."
+                )
+
+    def _upload(self, versions: Mapping[bytes, _Version]) -> list[FileChange]:
+        changes: list[FileChange] = []
+
+        def read_all() -> Iterator[bytes]:
+            for name, version in versions.items():
+                copy = self._copies.get(name)
+                previous = None if copy is None else copy.entry
+                if copy is not None and stat.S_ISDIR(copy.version.mode) != stat.S_ISDIR(version.mode):
+                    changes.append(FileChange(name, None, previous))
+                if not stat.S_ISREG(version.mode):
+                    kind = EntryKind.DIRECTORY if stat.S_ISDIR(version.mode) else EntryKind.LINK
+                    changes.append(FileChange(name, Entry(kind)))
+                    continue
+                start = 0 if copy is None else copy.version.size
+                is_same_file = copy is None or (copy.version.inode == version.inode and start <= version.size)
+                append = is_same_file and self._appends.get(name, False)
+                digests, size = [], 0
+                for block in _read_file(self._locate_name(name), start if append else 0, version.size):
+                    digests.append(hash_block(block))
+                    size += len(block)
+                    yield block
+                entry = Entry(EntryKind.FILE, version.mode & 0o777, size, version.mtime, tuple(digests))
+                changes.append(FileChange(name, entry, previous, append))
+
+        self._store.upload(read_all())
+        return changes
+
+    def _send(self, changes: list[FileChange]) -> CommitResult:
+        root, blocks = os.fsencode(self.directory.path), self._store.save(changes)
+        if self._store.find_missing(list_blocks(change.entry for change in changes)):
+            raise OSError(errno.EDQUOT, "Later blocks have displaced earlier ones")
+        if self._is_job:
+            data = self._store.call(messages.CommitJobChanges(root, blocks))
+        else:
+            data = self._client.call(messages.Commit(root, blocks)).data
+        result = self._store.load(msgspec.msgpack.decode(data, type=Blocks), CommitResult)
+        if not self._is_job and result.processed < len(changes):
+            raise OSError(errno.ENOSPC, "No space left on the notebook's machine")
+        return result
+
+
+def _read_file(path: Path, start: int, end: int) -> Iterator[bytes]:
+    with path.open("rb") as file:
+        file.seek(start)
+        while block := file.read(min(BLOCK_SIZE, end - file.tell())):
+            yield block
+
+
+def _list_open_files() -> set[str]:
+    """Return the files that this process and its descendants may still be writing."""
+    import psutil
+
+    paths = set()
+    own = psutil.Process()
+    for process in (own, *own.children(recursive=True)):
+        with suppress(psutil.Error):
+            paths |= {file.path for file in process.open_files() if getattr(file, "mode", "w") != "r"}
+    return paths
