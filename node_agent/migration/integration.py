@@ -20,7 +20,7 @@ from random import Random
 
 from computemesh.environments.builder import PreparedEnvironment
 from computemesh.models.clusters import ClusterCredentials
-from computemesh.models.workspace import AccessMode
+from computemesh.models.workspace import AccessMode, is_inside
 from computemesh.net.address import format_address
 from computemesh.node_agent.allocations.allocation import Allocation
 from computemesh.node_agent.allocations.manager import AllocationManager
@@ -30,7 +30,6 @@ from computemesh.node_agent.migration.container import mounts
 from computemesh.node_agent.migration.container.environment import (
     CREDENTIALS_DIRECTORY,
     describe_environment,
-    is_within,
     link_environment,
 )
 from computemesh.node_agent.migration.container.mounts import ContainerConfig
@@ -304,7 +303,7 @@ def configure_container(
     if environment.built:
         # Tasks do not need the agent's own Python, and nodes on which its path differs could not exchange them.
         own, needed = python_directories(), (*environment.readable, *configured_directories("read"))
-        readable = [path for path in sandbox.readable if _is_below(path, needed) or not _is_below(path, own)]
+        readable = [path for path in sandbox.readable if is_inside(path, needed) or not is_inside(path, own)]
         sandbox = replace(sandbox, readable=tuple(readable))
     return mounts.configure_container(
         sandbox,
@@ -316,10 +315,6 @@ def configure_container(
         dedicated=dedicated,
         lower_priority=lowers_priority(),
     )
-
-
-def _is_below(path: str, directories: tuple[str, ...]) -> bool:
-    return any(is_within(path, directory) for directory in directories)
 
 
 def list_packages(environment: PreparedEnvironment, libraries: Iterable[str] = ()) -> dict[str, str]:

@@ -18,6 +18,7 @@ from functools import cache
 from pathlib import Path, PurePosixPath
 
 from computemesh.environments.files import LIBRARY_DIRECTORY
+from computemesh.models.workspace import is_inside
 from computemesh.sandbox.layers import editable_directories
 
 VENV_MOUNT = "/environment"
@@ -46,11 +47,6 @@ class TaskEnvironment:
     """The container path of each relocated host directory."""
 
 
-def is_within(path: str, directory: str) -> bool:
-    """Return whether `path` is `directory` or lies below it. Symlinks are not resolved."""
-    return path == directory or path.startswith(f"{directory}/")
-
-
 def relocate(path: str, relocations: Mapping[str, str]) -> str:
     """Translate a host path to the container.
 
@@ -59,7 +55,7 @@ def relocate(path: str, relocations: Mapping[str, str]) -> str:
     >>> relocate("/srv/venv/lib", {"/srv/venv": "/environment"})
     '/environment/lib'
     """
-    source = max((source for source in relocations if is_within(path, source)), key=len, default=None)
+    source = max((source for source in relocations if is_inside(path, (source,))), key=len, default=None)
     return path if source is None else relocations[source] + path.removeprefix(source)
 
 
@@ -69,7 +65,7 @@ def can_relocate_venv() -> bool:
 
     An environment inside a mounted source tree cannot, because CRIU restores one of two overlapping mounts as writable.
     """
-    return sys.prefix != sys.base_prefix and not any(is_within(sys.prefix, path) for path in editable_directories())
+    return sys.prefix != sys.base_prefix and not is_inside(sys.prefix, editable_directories())
 
 
 def describe_own_environment() -> TaskEnvironment:
@@ -88,9 +84,9 @@ def describe_environment(
     """
     relocations = {} if built else dict(describe_own_environment().relocations)
     for directory in readable:
-        if is_within(directory, str(cache)):
-            is_overlay = any(is_within(path, directory) for path in pythonpath)
-            target = VENV_MOUNT if is_within(python, directory) else OVERLAY_MOUNT if is_overlay else PYTHON_MOUNT
+        if is_inside(directory, (str(cache),)):
+            is_overlay = any(is_inside(path, (directory,)) for path in pythonpath)
+            target = VENV_MOUNT if is_inside(python, (directory,)) else OVERLAY_MOUNT if is_overlay else PYTHON_MOUNT
             relocations[directory] = LIBRARY_MOUNT if Path(directory).name == LIBRARY_DIRECTORY else target
     return TaskEnvironment(relocate(python, relocations), relocations)
 

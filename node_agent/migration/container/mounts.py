@@ -19,6 +19,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from computemesh.models.workspace import is_inside
 from computemesh.node_agent.executors.process.channel import HOME_DIR, TMP_DIR, create_channel_files
 from computemesh.node_agent.migration import MigrationError
 from computemesh.node_agent.migration.container.environment import (
@@ -26,7 +27,6 @@ from computemesh.node_agent.migration.container.environment import (
     RELOCATIONS_VARIABLE,
     RUNTIME_MOUNT,
     TaskEnvironment,
-    is_within,
     relocate,
 )
 from computemesh.node_agent.migration.helper.settings import agent_tasks_directory
@@ -180,7 +180,7 @@ def _build_variables(worker: Mapping[str, str], environment: TaskEnvironment) ->
     for name in variables.keys() & PATH_VARIABLES:
         paths = variables[name].split(os.pathsep)
         variables[name] = os.pathsep.join(relocate(path, environment.relocations) for path in paths)
-    if is_within(environment.python, RUNTIME_MOUNT):  # See `link_environment`.
+    if is_inside(environment.python, (RUNTIME_MOUNT,)):  # See `link_environment`.
         variables["PATH"] = os.pathsep.join((str(Path(environment.python).parent), variables.get("PATH", os.defpath)))
     return variables | {
         "HOME": f"{TASK_MOUNT}/{HOME_DIR}",
@@ -193,7 +193,7 @@ def _build_variables(worker: Mapping[str, str], environment: TaskEnvironment) ->
 def list_sandbox_binds(sandbox: Sandbox, relocations: Mapping[str, str] | None = None) -> tuple[Bind, ...]:
     """Return the bind mounts that expose the same files as `sandbox`, parents first."""
     relocations = relocations or {}
-    system = [path for path in sandbox.system if any(is_within(path, top) for top in SYSTEM_BINDS)]
+    system = [path for path in sandbox.system if is_inside(path, SYSTEM_BINDS)]
     readable = [path for path in (*system, *sandbox.readable) if relocate(path, relocations) == path]
     writable_by_path = dict.fromkeys(readable, False) | dict.fromkeys(sandbox.writable, True)
     relocated = (Bind(source, target) for source, target in relocations.items())
