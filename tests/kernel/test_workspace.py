@@ -57,6 +57,16 @@ def test_path_is_refused(node, name):
     assert node.send(messages.Rename, name, node.path("moved")).error == "EACCES"
 
 
+def test_recreated_file_is_stale(node, root):
+    inode = node.send(messages.OpenForWriting, "data/a.csv").attributes.inode
+    if inode == (root / "data/a.csv").stat().st_ino:
+        pytest.skip("The file system has no generation numbers")
+    (root / "data/a.csv").unlink()
+    (root / "data/a.csv").write_text("other")  # File systems such as ext4 reuse the inode number.
+    assert node.send(messages.Write, "data/a.csv", inode, 0, b"x").error == "ESTALE"
+    assert (root / "data/a.csv").read_text() == "other"
+
+
 def test_links_are_not_followed(node, root):
     (root / "env-link").symlink_to(".env")
     assert node.send(messages.ReadLink, "env-link").data == b".env"

@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
-from computemesh.models.workspace import AccessMode, SharedDirectory, WorkspaceSpec, find_spec_problem
+from computemesh.exceptions import WorkspaceError
+from computemesh.models.workspace import AccessMode, SharedDirectory, WorkspaceAccess, WorkspaceSpec, find_spec_problem
 from computemesh.node_agent.workspace.access import NodeFacts, add_workspace, select_access
-from computemesh.protocol.workspace import Lock, LockType
+from computemesh.node_agent.workspace.filesystem import WorkspaceFileSystem
+from computemesh.protocol.workspace import Attributes, Lock, LockType, Response, Write
+from computemesh.runtime.workspace import PathGuard
 from computemesh.sandbox.layers import Layer, Sandbox, SandboxLimits
+from computemesh.workspace.connection import WorkspaceClient
 from computemesh.workspace.grants import grant, is_granted
 from computemesh.workspace.locks import LockTable
 
@@ -61,6 +67,34 @@ def test_grant_names_user_and_paths():
     assert is_granted("alice", spec)
     assert not is_granted("mallory", spec)
     assert not is_granted("alice", replace(spec, directories=(SharedDirectory("/home/alice"),)))
+
+
+def test_lost_lock_stops_writes(tmp_path, monkeypatch):
+    requests = []
+
+    def exchange(client, request, _is_interrupted):
+        requests.append(getattr(request, "operation", request))
+        if isinstance(request, Lock) and request.test:  # The client has had to open a new connection.
+            client.failed_connections += 1
+        return Response(attributes=Attributes(0o100644, 0, 1, 0, 0))
+
+    monkeypatch.setattr(WorkspaceClient, "_exchange", exchange)
+    system = WorkspaceFileSystem("/project", "/project", tmp_path, os.getpid)
+    info = SimpleNamespace(flags=os.O_RDWR, lock_owner=1)
+    system.open("/table", info)
+    system.flock("/table", info, fcntl.LOCK_EX)
+    system.write("/table", b"row", 0, info)
+    with pytest.raises(OSError, match="locks were lost"):
+        system.fsync("/table", 0, info)
+    assert not any(isinstance(request, Write) for request in requests)
+
+
+def test_guard_ignores_dir_fd(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    guard = PathGuard(WorkspaceAccess("desk", f"{tmp_path}/project"), (), lambda _path: True)
+    guard.handle_event("open", ("entry", None, os.O_RDONLY))  # As in `shutil.rmtree`
+    with pytest.raises(WorkspaceError):
+        guard.handle_event("open", ("/elsewhere/entry", None, os.O_RDONLY))
 
 
 def test_lock_ranges():
