@@ -511,10 +511,12 @@ def _get_external_client() -> Client | None:
 def _warn_local(error: Exception) -> None:
     """Say that work runs locally: once without a login, and otherwise once per cell, or each second in a script."""
     global _local_warning
-    shell = get_shell()
-    occasion = -1 if isinstance(error, NotConnectedError) else shell.execution_count if shell else int(time.monotonic())
-    if occasion != _local_warning:
-        _local_warning = occasion
+    if isinstance(error, NotConnectedError):
+        period = -1
+    else:
+        period = int(time.monotonic()) if (shell := get_shell()) is None else shell.execution_count
+    if period != _local_warning:
+        _local_warning = period
         print(f"No mesh is available. Running on local threads. {error}", file=sys.stderr)
 
 
