@@ -73,10 +73,14 @@ def restrict(
     scopes = SCOPE_ABSTRACT_SOCKETS | SCOPE_SIGNALS if abi >= SCOPES_SINCE else 0
     if not handled and not scopes:
         return
+    # Once a later call restricts files, a ruleset that does not allow this right prevents renames between directories.
+    handled = handled or _REFER
     attributes = struct.pack("=QQQ", handled, 0, scopes)  # struct landlock_ruleset_attr, without network restrictions
     ruleset = _syscall(_SYS_CREATE_RULESET, attributes, len(attributes), 0)
     try:
-        if readable is not None:
+        if readable is None:
+            _allow(ruleset, "/", _REFER)
+        else:
             for paths, rights in (
                 (readable, READ),
                 (listable, READ_DIR),
