@@ -55,6 +55,21 @@ def _get_version(status: os.stat_result) -> _Version:
     return _Version(status.st_mode, status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns)
 
 
+def _create_trees(access: WorkspaceAccess, directory: DirectoryAccess) -> Path:
+    """Return a new directory with the read-only tree ``files`` and the future copy ``spare``."""
+    parent = Path(tempfile.mkdtemp(prefix=".")).resolve()
+    for tree in ("files", "spare"):
+        Path(f"{parent}/{tree}{access.cwd}").mkdir(parents=True)
+    for path in (parent / "files", *(parent / "files").rglob("*")):
+        path.chmod(0o555)
+    for other in access.directories:
+        if other != directory and other.mode is not AccessMode.NONE:
+            link = Path(f"{parent}/spare{other.path}")
+            link.parent.mkdir(parents=True, exist_ok=True)
+            link.symlink_to(other.path)
+    return parent.rename(f"{parent}{MIRROR_SUFFIX}")  # With this name, the path guard refuses the calls above.
+
+
 class Mirror:
     """One process's copy of `directory`. Thread-safe. Methods raise `WorkspaceError`.
 
@@ -71,17 +86,8 @@ class Mirror:
         self, access: WorkspaceAccess, directory: DirectoryAccess, get_credentials: Callable[[], Path]
     ) -> None:
         self.directory, self._access, self._get_credentials = directory, access, get_credentials
-        parent = Path(tempfile.mkdtemp(MIRROR_SUFFIX, ".")).resolve()
+        parent = _create_trees(access, directory)
         self._base, self._spare = parent / "files", parent / "spare"
-        for tree in (self._base, self._spare):
-            Path(f"{tree}{access.cwd}").mkdir(parents=True)
-        for path in (self._base, *self._base.rglob("*")):
-            path.chmod(0o555)
-        for other in access.directories:
-            if other != directory and other.mode is not AccessMode.NONE:
-                link = Path(f"{self._spare}{other.path}")
-                link.parent.mkdir(parents=True, exist_ok=True)
-                link.symlink_to(other.path)
         self._lock = threading.RLock()
         self._transferring_thread: int | None = None
         self._tasks = 0

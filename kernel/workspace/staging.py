@@ -158,6 +158,8 @@ class Stager:
         for index, change in enumerate(changes):
             path = f"{root}/{os.fsdecode(change.path)}"
             try:
+                if change.entry is not None:
+                    self._create_parents(root, change.path)
                 self._apply(path, change)
             except OSError as error:
                 if error.errno in _DISK_FULL:
@@ -166,6 +168,13 @@ class Stager:
                 print(f"Cannot save a task's change of {path}: {rejected[change.path]}.", file=sys.stderr)
             self._outputs.add(path)
         return CommitResult(len(changes), rejected)
+
+    def _create_parents(self, root: str, name: bytes) -> None:
+        """Create the directories that the user has removed since the task started."""
+        path = os.fsencode(root)
+        for part in name.split(b"/")[:-1]:
+            if not os.path.lexists(path := path + b"/" + part):
+                self._call(messages.MakeDirectory(path, 0o777))
 
     def _apply(self, path: str, change: FileChange) -> None:
         name, entry, current = os.fsencode(path), change.entry, None

@@ -116,6 +116,12 @@ class TestAnyAccess:
         wait_for(lambda: kernel.value("any('lost.csv on node' in notice for notice in notices)"), "the notice")
         kernel.run("client.unsubscribe_topic('print')")
 
+    def test_rename_between_directories(self, kernel, project):
+        kernel.run(
+            "%%mesh\nos.mkdir('archive'); Path('moved.txt').touch(); os.rename('moved.txt', 'archive/moved.txt')"
+        )
+        assert (project / "notebooks/archive/moved.txt").exists()
+
     def test_read_only_directory(self, kernel, project):
         (project.parent / "reference/table.txt").write_text("1")
         assert kernel.value("client.submit(Path('../../reference/table.txt').read_text).result()") == "1"
@@ -341,7 +347,8 @@ def test_staged_job_outlives_client(harness, tmp_path):
 @pytest.mark.workspace
 class TestStaging:
     @pytest.fixture(scope="class")
-    def project(self, tmp_path_factory):
+    @classmethod
+    def project(cls, tmp_path_factory):
         project = tmp_path_factory.mktemp("staged")
         (project / "notebooks").mkdir()
         for name, text in {
@@ -354,13 +361,14 @@ class TestStaging:
         return project
 
     @pytest.fixture(scope="class")
-    def kernel(self, harness, project):
+    @classmethod
+    def kernel(cls, harness, project):
         limit = {"DASK_COMPUTEMESH__WORKSPACE__STAGING_LIMIT": "2 MB"}
         home = harness.get_home("alice")
         with start_kernel(project / "notebooks", home, **limit) as kernel, start_unmounted_node(harness, kernel):
             kernel.run(
                 """
-                    import h5py, pyarrow, subprocess
+                    import pyarrow.fs, subprocess
                     def in_thread(function):
                         return client.submit(function, workers=["plain"], pure=False).result()
                     def in_process(function):
@@ -375,7 +383,7 @@ class TestStaging:
         [
             "open('../in.txt').read()",
             "Path('../in.txt').resolve().read_text()",
-            "pyarrow.OSFile('../in.txt').read().decode()",
+            "pyarrow.memory_map('../in.txt').read().decode()",
             "subprocess.getoutput('cat ../in.txt')",
             "''.join(open(name).read() for name in glob.glob('../in.txt'))",
         ],
@@ -389,22 +397,21 @@ class TestStaging:
     def test_libraries(self, kernel, run):
         kernel.run(
             """
-            zarr.save("in.zarr", np.arange(1, 101))
-            with h5py.File("both.h5", "w") as file:
-                file["client"] = 1
+            zarr.save_array("in.zarr", np.arange(1, 101), overwrite=True)
+            Path("both.txt").write_text("client")
             def extend():
-                with h5py.File("both.h5", "a") as file:
-                    file["node"] = 2
+                with pyarrow.fs.LocalFileSystem().open_append_stream("both.txt") as file:
+                    file.write(b" node")
             """
         )
         assert kernel.value(f"{run}(lambda: int(zarr.load('in.zarr').sum()))") == 5050
-        kernel.run(f"{run}(extend)")
-        assert kernel.value("with h5py.File('both.h5') as file: names = list(file)\nnames") == ["client", "node"]
+        assert kernel.value(f"{run}(extend); Path('both.txt').read_text()") == "client node"
 
     def test_cell_changes_files(self, kernel, project):
         for name in ("moved", "removed"):
             (project / "notebooks" / name).write_text(name)
-        kernel.run("%%mesh --where \"name == 'plain'\"\nos.mkdir('new'); os.rename('moved', 'new/moved'); os.remove('removed')")
+        cell = "os.mkdir('new'); os.rename('moved', 'new/moved'); os.remove('removed')"
+        kernel.run(f"%%mesh --where \"name == 'plain'\"\n{cell}")
         assert (project / "notebooks/new/moved").read_text() == "moved"
         assert not {"moved", "removed"} & {path.name for path in (project / "notebooks").iterdir()}
 
@@ -413,7 +420,7 @@ class TestStaging:
         [
             ("open('{project}/model.py')", "it cannot mount the workspace"),
             ("os.path.getsize('../large')", "staging-limit"),
-            ("pyarrow.OSFile('../large').read()", "Permission denied"),
+            ("pyarrow.memory_map('../large').read()", "Permission denied"),
             ("os.path.exists('../secret.csv')", "is excluded"),
             ("open('../model.py', 'w')", "Permission denied"),
             ("Path('.env').write_text('x')", "cannot save"),
@@ -426,7 +433,7 @@ class TestStaging:
     def test_other_node_takes_over(self, kernel, project):
         for read in (
             f"open('{project}/large').read()",
-            f"pyarrow.OSFile('{project}/large').read()",
+            f"pyarrow.memory_map('{project}/large').read()",
             "open('../large').read()",
         ):
             values = kernel.value(f"client.gather(client.map(lambda i: time.sleep(0.1) or len({read}), range(12)))")
