@@ -5,7 +5,8 @@ Paths are relative to the directory, and use forward slashes. Sizes are in bytes
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import itertools
+from collections.abc import Iterable, Sequence
 from enum import StrEnum
 
 import msgspec
@@ -13,6 +14,8 @@ from msgspec.structs import replace
 
 Blocks = tuple[str, ...]
 """The SHA-256 digests of consecutive parts of some data."""
+MAX_VALUE_BLOCKS = 64
+"""The size limit of a serialized snapshot or list of changes, which its reader holds in memory."""
 
 
 class EntryKind(StrEnum):
@@ -61,9 +64,32 @@ class CommitResult(msgspec.Struct, frozen=True):
     """The outcome of applying a list of changes."""
 
     processed: int
-    """The number of changes that were applied or rejected. It is less than their total if the disk is full."""
+    """The number of changes that were applied or rejected."""
     rejected: dict[bytes, str]
     """The reason for each path that cannot be changed."""
+    error: str = ""
+    """Why the remaining changes were not processed, such as a full disk. They can be sent again."""
+
+
+def order_changes(changes: Sequence[FileChange]) -> list[FileChange]:
+    """Put removals as late as possible, so that a moved file is never lost if its new copy cannot be written.
+
+    Examples
+    --------
+    >>> changes = [FileChange(b"old", None), FileChange(b"new", Entry(EntryKind.FILE))]
+    >>> [change.path for change in order_changes(changes)]
+    [b'new', b'old']
+    """
+    removals = sorted((item for item in changes if item.entry is None), key=lambda item: item.path, reverse=True)
+    removed = {change.path for change in removals}
+    first: list[FileChange] = []
+    last: list[FileChange] = []
+    for change in changes:
+        if change.entry is not None:
+            # A file that replaces a directory, or the reverse, must follow the removal.
+            prefixes = itertools.accumulate(change.path.split(b"/"), lambda parent, name: parent + b"/" + name)
+            (first if removed.isdisjoint(prefixes) else last).append(change)
+    return [*first, *removals, *last]
 
 
 def apply_changes(snapshot: Snapshot, changes: Iterable[FileChange]) -> Snapshot:

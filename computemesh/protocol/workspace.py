@@ -204,10 +204,21 @@ class CommitJobChanges(_StagingOperation, frozen=True):
 
 
 class DeliverJobChanges(_StagingOperation, frozen=True):
-    """Send the kept changes to the client if it is connected. Return the `Blocks` of the remaining ones as data."""
+    """Send the kept changes to the client if it is connected.
+
+    Return the `Blocks` of the remaining lists of changes, by commit ID, as data.
+    """
 
 
-StagingOperation = PutBlock | GetBlock | FindMissingBlocks | GetJobSnapshot | CommitJobChanges | DeliverJobChanges
+class DiscardJobChanges(_StagingOperation, frozen=True):
+    """Forget the kept changes with these commit IDs."""
+
+    commits: tuple[bytes, ...]
+
+
+StagingOperation = (
+    PutBlock | GetBlock | FindMissingBlocks | GetJobSnapshot | CommitJobChanges | DeliverJobChanges | DiscardJobChanges
+)
 
 
 class StagingRequest(msgspec.Struct, frozen=True, array_like=True):

@@ -169,7 +169,9 @@ def call_staged(task: Callable[[], T]) -> T:
         try:
             return task()
         except Exception as error:
-            if was_staged or mirror.staged_by == threading.get_ident() or not _is_file_error(error):
+            # Another task can have staged the files after this one missed them.
+            had_files = was_staged or (mirror.is_staged and mirror.staged_by in (None, threading.get_ident()))
+            if had_files or not _is_file_error(error):
                 raise
         mirror.stage()
         return task()
@@ -274,6 +276,8 @@ class PathGuard:
         """Check the path of an audit event."""
         if self.mirror is not None and (event in _NAMESPACE_EVENTS or event == "open"):
             self.stage_for(arguments[0])
+            if event == "os.remove" and not self.mirror.is_transferring:
+                self._release_placeholder(self.resolve(arguments[0]), remove=False)
         elif self.mirror is not None and event in _PROCESS_EVENTS and not _is_importing():
             self.stage_for(".")
         if event in _EVENTS:
@@ -346,6 +350,13 @@ class PathGuard:
         if conflict:
             raise self._fail(path, _OUTSIDE)
 
+    def _release_placeholder(self, local: str, remove: bool) -> None:
+        mirror = self.mirror
+        if mirror is not None and mirror.is_staged:
+            path = mirror.translate(local)
+            if is_inside(path, (mirror.directory.path,)) and mirror.find_unstaged(path) is not None:
+                mirror.release_placeholder(path, remove)
+
     def _check_mirrored(self, local: str, use: Use, flags: int) -> None:
         mirror = self.mirror
         if mirror is None or not (path := mirror.translate(local)):
@@ -355,8 +366,8 @@ class PathGuard:
         if use is Use.PROBE and local.endswith(CODE_SUFFIXES) and not mirror.is_staged:
             return
         self.stage_for(local)
-        if use is Use.WRITE and mirror.is_staged and is_inside(path, (mirror.directory.path,)):
-            mirror.discard_placeholder(path, flags)
+        if use is Use.WRITE and flags & os.O_TRUNC:
+            self._release_placeholder(local, remove=True)
         path = mirror.translate(resolved := os.path.realpath(local)) or resolved
         if self.is_mounted(resolved):  # An omitted file is a link to the mount.
             with suppress(OSError):

@@ -37,6 +37,8 @@ class ContentStore:
         Returns the size limit in bytes.
     in_use
         Returns the digests that must be kept. Other objects are removed, least recently used first, to make room.
+    min_size
+        Bytes that a smaller object counts for.
 
     Examples
     --------
@@ -47,10 +49,14 @@ class ContentStore:
     """
 
     def __init__(
-        self, directory: Path, get_limit: Callable[[], int], in_use: Callable[[], Collection[str]] = tuple
+        self,
+        directory: Path,
+        get_limit: Callable[[], int],
+        in_use: Callable[[], Collection[str]] = tuple,
+        min_size: int = MIN_CHARGED_SIZE,
     ) -> None:
         self._directory, self._get_limit, self._in_use = directory, get_limit, in_use
-        self._incomplete = directory / "incomplete"
+        self._incomplete, self._min_size = directory / "incomplete", min_size
         shutil.rmtree(self._incomplete, ignore_errors=True)
         self._uploads: set[Upload] = set()
         self._used = sum(self._list_sizes().values())  # An upper bound, which saves a listing for each upload.
@@ -78,7 +84,7 @@ class ContentStore:
 
     def start_upload(self, digest: str, size: int) -> Upload:
         """Start receiving an object of `size` bytes. Raise `StoreFullError` if there is no room."""
-        destination, size = self._locate(digest), max(size, MIN_CHARGED_SIZE)
+        destination, size = self._locate(digest), max(size, self._min_size)
         self.reserve(size)
         for directory in (self._directory, self._incomplete):
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -115,7 +121,7 @@ class ContentStore:
         """Return the charged size of each object, least recently used first."""
         files = [(path.stat(), path.name) for path in self._directory.glob("*") if SHA256.fullmatch(path.name)]
         files.sort(key=lambda file: file[0].st_mtime_ns)
-        return {digest: max(status.st_size, MIN_CHARGED_SIZE) for status, digest in files}
+        return {digest: max(status.st_size, self._min_size) for status, digest in files}
 
     def _locate(self, digest: str) -> Path:
         if not SHA256.fullmatch(digest):

@@ -14,7 +14,7 @@ from typing import TypeVar
 
 import msgspec
 
-from computemesh.models.staging import Blocks
+from computemesh.models.staging import MAX_VALUE_BLOCKS, Blocks
 from computemesh.protocol import workspace as messages
 from computemesh.protocol.workspace import BLOCK_SIZE, Purpose
 from computemesh.workspace.connection import MAX_IDLE_CONNECTIONS, WorkspaceClient
@@ -39,6 +39,13 @@ def split_blocks(data: bytes) -> Iterator[bytes]:
 def read_blocks(descriptor: int) -> Iterator[bytes]:
     """Yield the rest of an open file in parts of at most `BLOCK_SIZE` bytes."""
     return iter(partial(os.read, descriptor, BLOCK_SIZE), b"")
+
+
+def decode_blocks(blocks: Blocks, read: Callable[[Blocks], Iterable[bytes]], kind: type[T]) -> T:
+    """Return the value whose MessagePack data `read` yields. Raise `OSError` if it is too large."""
+    if len(blocks) > MAX_VALUE_BLOCKS:
+        raise OSError(errno.E2BIG, f"A list of files has {len(blocks)} blocks, but the limit is {MAX_VALUE_BLOCKS}")
+    return msgspec.msgpack.decode(b"".join(read(blocks)), type=kind)
 
 
 class BlockClient:
@@ -81,7 +88,7 @@ class BlockClient:
 
     def load(self, blocks: Blocks, kind: type[T]) -> T:
         """Return a value that `save` has stored."""
-        return msgspec.msgpack.decode(b"".join(self.download(blocks)), type=kind)
+        return decode_blocks(blocks, self.download, kind)
 
     def close(self) -> None:
         """Close the connections. Later calls open new ones."""

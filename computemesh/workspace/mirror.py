@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import hashlib
 import itertools
 import os
 import stat
@@ -10,14 +11,24 @@ import tempfile
 import threading
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from functools import cached_property
+from functools import cache, cached_property
 from pathlib import Path
 from typing import NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
 from computemesh.exceptions import WorkspaceError
-from computemesh.models.staging import Blocks, CommitResult, Entry, EntryKind, FileChange, Snapshot, list_blocks
+from computemesh.models.staging import (
+    Blocks,
+    CommitResult,
+    Entry,
+    EntryKind,
+    FileChange,
+    Snapshot,
+    list_blocks,
+    order_changes,
+)
 from computemesh.models.workspace import AccessMode, DirectoryAccess, WorkspaceAccess, is_inside
 from computemesh.protocol import workspace as messages
 from computemesh.protocol.workspace import BLOCK_SIZE
@@ -47,6 +58,8 @@ class _Copy(NamedTuple):
     entry: Entry
     version: _Version
     is_exact: bool = True
+    digest: bytes = b""
+    """The hash of a local file's contents."""
 
 
 def _get_version(status: os.stat_result) -> _Version:
@@ -90,7 +103,7 @@ class Mirror:
         self._base, self._spare = parent / "files", parent / "spare"
         self._lock = threading.RLock()
         self._transferring_thread: int | None = None
-        self._tasks = 0
+        self._tasks: list[int] = []  # Thread IDs.
         self._is_job = False
         self._manifest: Blocks = ()
         self._snapshot = Snapshot({}, 0)
@@ -98,7 +111,7 @@ class Mirror:
         self._appends: dict[bytes, bool] = {}  # Whether all opens of a file for writing were in append mode.
         self.is_staged = False
         self.staged_by: int | None = None
-        """The thread whose access has made the copy visible."""
+        """The thread whose access has made the copy visible, if that is the main thread of a task."""
 
     @cached_property
     def _store(self) -> BlockClient:
@@ -111,7 +124,7 @@ class Mirror:
     @property
     def in_task(self) -> bool:
         """Whether a task is running."""
-        return self._tasks > 0
+        return bool(self._tasks)
 
     @property
     def is_transferring(self) -> bool:
@@ -153,13 +166,15 @@ class Mirror:
         name = self._get_name(path)
         self._appends[name] = self._appends.get(name, True) and bool(flags & os.O_APPEND) and not flags & os.O_TRUNC
 
-    def discard_placeholder(self, path: str, flags: int) -> None:
-        """Let a task overwrite an omitted file, if the flags of open(2) show that it needs none of its contents."""
+    def release_placeholder(self, path: str, remove: bool) -> None:
+        """Let a task remove or overwrite the client's `path` if it is an omitted file. `remove` clears the way now."""
         name = self._get_name(path)
-        entry = self._snapshot.entries.get(name)
-        if flags & os.O_TRUNC and entry is not None and entry.kind is EntryKind.OMITTED and entry.mode & stat.S_IWUSR:
-            with self._lock, self._transfer("replace"):
-                if self._is_placeholder(name, entry):
+        with self._lock, self._transfer("replace"):
+            copy = self._copies.get(name)
+            is_omitted = copy is not None and copy.entry.kind is EntryKind.OMITTED and copy.entry.mode & stat.S_IWUSR
+            if copy is not None and is_omitted and self._is_placeholder(name, copy.entry):
+                self._copies[name] = _Copy(copy.entry, _Version(0), is_exact=False)
+                if remove:
                     self._locate_name(name).unlink()
 
     @contextmanager
@@ -168,7 +183,7 @@ class Mirror:
         with self._lock:
             if self.is_staged:  # The copy has been visible since an earlier task started.
                 self._update(is_shared=True)
-            self._tasks += 1
+            self._tasks.append(threading.get_ident())
         try:
             try:
                 yield
@@ -178,14 +193,14 @@ class Mirror:
             self._commit()
         finally:
             with self._lock:
-                self._tasks -= 1
+                self._tasks.remove(threading.get_ident())
                 if self.is_staged and not self._tasks:
                     self._swap()
 
     def stage(self, is_job: bool = False) -> None:
         """Update the copy and make it visible, unless it is. Call this in `run_task`.
 
-        The task of a named job (`is_job`) exchanges its files with the scheduler, and never waits for the client.
+        The task of a named job (`is_job`) exchanges its files with the scheduler, so the client may be away.
         """
         with self._lock:
             if not self.is_staged:
@@ -193,7 +208,7 @@ class Mirror:
                 # Other threads must not see the copy before it is complete.
                 self._update(is_shared=False)
                 self._swap()
-                self.staged_by = threading.get_ident()
+                self.staged_by = threading.get_ident() if threading.get_ident() in self._tasks else None
 
     def _swap(self) -> None:
         with self._transfer("stage"):
@@ -275,7 +290,7 @@ class Mirror:
 
     def _remove_outdated(self, wanted: Mapping[bytes, Entry], is_shared: bool) -> dict[bytes, Entry]:
         """Remove the local paths that the client lacks. Return the entries that must be written."""
-        local, outdated = self._scan(), dict(wanted)
+        local, outdated, unfinished = self._scan(), dict(wanted), cache(_list_open_files)
         if is_shared:
             outdated = {name: entry for name, entry in wanted.items() if name in local or name not in self._copies}
         else:
@@ -284,7 +299,8 @@ class Mirror:
         for name, version in reversed(local.items()):
             copy, entry = self._copies.get(name), wanted.get(name)
             is_changed = copy is None or copy.version != version
-            if (is_shared and is_changed) or (entry is not None and copy == _Copy(entry, version)):
+            is_current = copy is not None and not is_changed and copy.is_exact and copy.entry == entry
+            if is_current or (is_shared and (is_changed or str(self._locate_name(name)) in unfinished())):
                 outdated.pop(name, None)
             elif entry is None or (entry.kind in _DIRECTORIES) != stat.S_ISDIR(version.mode):
                 path = self._locate_name(name)
@@ -297,7 +313,7 @@ class Mirror:
         names = sorted(entries)
         blocks = self._store.download(digest for name in names for digest in entries[name].blocks)
         for name in names:
-            path, entry = self._locate_name(name), entries[name]
+            path, entry, digest = self._locate_name(name), entries[name], b""
             path.parent.mkdir(parents=True, exist_ok=True)
             if entry.kind in _DIRECTORIES:
                 if entry.kind is EntryKind.UNLISTED:
@@ -308,21 +324,26 @@ class Mirror:
             else:
                 temporary = self._base.with_name("download")
                 temporary.unlink(missing_ok=True)
-                self._create(temporary, name, entry, itertools.islice(blocks, len(entry.blocks)))
+                digest = self._create(temporary, name, entry, itertools.islice(blocks, len(entry.blocks)))
                 temporary.replace(path)  # Another task may be reading the previous version.
-            self._copies[name] = _Copy(entry, _get_version(_lstat(path)))
+            self._copies[name] = _Copy(entry, _get_version(_lstat(path)), True, digest)
 
-    def _create(self, path: Path, name: bytes, entry: Entry, blocks: Iterator[bytes]) -> None:
+    def _create(self, path: Path, name: bytes, entry: Entry, blocks: Iterator[bytes]) -> bytes:
+        """Create a file or a link. Return the hash of a file with contents."""
+        contents = hashlib.sha256()
         if entry.kind is EntryKind.LINK:
             path.symlink_to(os.fsdecode(entry.target))
         elif entry.kind is EntryKind.OMITTED and self.directory.mode is AccessMode.MOUNT:
             path.symlink_to(f"{self.directory.path}/{os.fsdecode(name)}")
         else:
             with path.open("wb") as file:
-                file.writelines(blocks)
+                for block in blocks:
+                    file.write(block)
+                    contents.update(block)
             os.utime(path, ns=(entry.mtime, entry.mtime))
             # A library that opens an omitted file from C must not find it missing or empty.
             path.chmod(entry.mode | stat.S_IRUSR if entry.kind is EntryKind.FILE else 0)
+        return contents.digest() if entry.kind is EntryKind.FILE else b""
 
     # From the node to the client
 
@@ -334,54 +355,79 @@ class Mirror:
     def _save_changes(self) -> None:
         with self._transfer("save"):
             local = self._scan()
-            removed = sorted(self._copies.keys() - local.keys(), reverse=True)
-            changed = [name for name in local if name not in self._copies or self._copies[name].version != local[name]]
-            if changed and self._tasks > 1:
+            changed = {
+                name: version
+                for name, version in local.items()
+                if name not in self._copies or self._copies[name].version != version
+            }
+            if changed and len(self._tasks) > 1:
                 unfinished = _list_open_files()
-                changed = [name for name in changed if str(self._locate_name(name)) not in unfinished]
-            changes = [FileChange(name, None, self._copies[name].entry) for name in removed]
-            changes += self._upload({name: local[name] for name in changed})
+                changed = {
+                    name: version
+                    for name, version in changed.items()
+                    if self._appends.get(name) or str(self._locate_name(name)) not in unfinished
+                }
+            self._check_changes(changed)
+            copies: dict[bytes, _Copy] = {}
+            changes = [FileChange(name, None, self._copies[name].entry) for name in self._copies.keys() - local.keys()]
+            self._store.upload(self._read_changes(changed, changes, copies))
             if not changes:
                 return
-            result = self._send(changes)
+            result = self._send(order_changes(changes))
             for change in changes:
                 self._copies.pop(change.path, None)
-                if change.entry is not None and change.path in local:
-                    is_exact = not change.append and change.path not in result.rejected
-                    self._copies[change.path] = _Copy(change.entry, local[change.path], is_exact)
-            if result.rejected:
-                name, reason = next(iter(result.rejected.items()))
-                raise WorkspaceError(
-                    f"Node {self._access.node} cannot save {self.directory.path}/{os.fsdecode(name)}: {reason}. Tasks "
-                    "cannot change hidden paths, existing source files or a read-only directory."
-                )
+            for name, copy in copies.items():
+                self._copies[name] = copy._replace(is_exact=False) if name in result.rejected else copy
+            for name, reason in result.rejected.items():
+                raise self._fail_save(name, reason)
 
-    def _upload(self, versions: Mapping[bytes, _Version]) -> list[FileChange]:
-        changes: list[FileChange] = []
+    def _check_changes(self, changed: Mapping[bytes, _Version]) -> None:
+        """Refuse all changes if one of them would replace a file of the client with a placeholder or a link."""
+        placeholders = {
+            copy.version.inode: (name, copy.version.mtime)
+            for name, copy in self._copies.items()
+            if copy.entry.kind is EntryKind.OMITTED and copy.is_exact
+        }
+        for name, version in changed.items():
+            original, mtime = placeholders.get(version.inode, (b"", 0))
+            if original and (original == name or mtime == version.mtime):
+                raise self._fail_save(original, "the task has changed or moved it, but had no copy of its contents")
+            if not stat.S_ISREG(version.mode) and not stat.S_ISDIR(version.mode):
+                raise self._fail_save(name, "tasks can create only files and directories")
 
-        def read_all() -> Iterator[bytes]:
-            for name, version in versions.items():
-                copy = self._copies.get(name)
-                previous = None if copy is None else copy.entry
-                if copy is not None and stat.S_ISDIR(copy.version.mode) != stat.S_ISDIR(version.mode):
-                    changes.append(FileChange(name, None, previous))
-                if not stat.S_ISREG(version.mode):
-                    kind = EntryKind.DIRECTORY if stat.S_ISDIR(version.mode) else EntryKind.LINK
-                    changes.append(FileChange(name, Entry(kind)))
-                    continue
-                start = 0 if copy is None else copy.version.size
-                is_same_file = copy is None or (copy.version.inode == version.inode and start <= version.size)
-                append = is_same_file and self._appends.get(name, False)
-                digests, size = [], 0
-                for block in _read_file(self._locate_name(name), start if append else 0, version.size):
-                    digests.append(hash_block(block))
-                    size += len(block)
-                    yield block
-                entry = Entry(EntryKind.FILE, version.mode & 0o777, size, version.mtime, tuple(digests))
-                changes.append(FileChange(name, entry, previous, append))
+    def _fail_save(self, name: bytes, reason: str) -> WorkspaceError:
+        path = f"{self.directory.path}/{os.fsdecode(name)}"
+        return WorkspaceError(f"Node {self._access.node} cannot save {path}: {reason}.")
 
-        self._store.upload(read_all())
-        return changes
+    def _read_changes(
+        self, versions: Mapping[bytes, _Version], changes: list[FileChange], copies: dict[bytes, _Copy]
+    ) -> Iterator[bytes]:
+        """Yield the new data of the changed paths. Describe each path in `changes`, and its new state in `copies`."""
+        for name, version in versions.items():
+            path, copy = self._locate_name(name), self._copies.get(name)
+            previous = None if copy is None else copy.entry
+            if copy is not None and stat.S_ISDIR(copy.version.mode) != stat.S_ISDIR(version.mode):
+                changes.append(FileChange(name, None, previous))
+            if stat.S_ISDIR(version.mode):
+                copies[name] = _Copy(Entry(EntryKind.DIRECTORY), version)
+                changes.append(FileChange(name, copies[name].entry))
+                continue
+            append, start, contents = self._appends.get(name, False), 0, hashlib.sha256()
+            if append and copy is not None:
+                for block in _read_file(path, 0, copy.version.size):
+                    contents.update(block)
+                # The task may have removed or truncated the file first.
+                append = contents.digest() == copy.digest
+                start, contents = (copy.version.size, contents) if append else (0, hashlib.sha256())
+            digests, size = [], 0
+            for block in _read_file(path, start, version.size):
+                digests.append(hash_block(block))
+                contents.update(block)
+                size += len(block)
+                yield block
+            entry = Entry(EntryKind.FILE, version.mode & 0o777, size, version.mtime, tuple(digests))
+            changes.append(FileChange(name, entry, previous, append))
+            copies[name] = _Copy(replace(entry, size=start + size), version, not append, contents.digest())
 
     def _send(self, changes: list[FileChange]) -> CommitResult:
         root, blocks = os.fsencode(self.directory.path), self._store.save(changes)
@@ -392,15 +438,15 @@ class Mirror:
         else:
             data = self._client.call(messages.Commit(root, blocks)).data
         result = self._store.load(msgspec.msgpack.decode(data, type=Blocks), CommitResult)
-        if not self._is_job and result.processed < len(changes):
-            raise OSError(errno.ENOSPC, "No space left on the notebook's machine")
+        if result.error:
+            raise self._fail_save(changes[result.processed].path, f"{result.error} on the notebook's machine")
         return result
 
 
 def _read_file(path: Path, start: int, end: int) -> Iterator[bytes]:
     with path.open("rb") as file:
         file.seek(start)
-        while block := file.read(min(BLOCK_SIZE, end - file.tell())):
+        while block := file.read(min(BLOCK_SIZE, max(0, end - file.tell()))):
             yield block
 
 

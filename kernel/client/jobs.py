@@ -6,6 +6,7 @@ import getpass
 import itertools
 import os
 import re
+import sys
 import time
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -19,7 +20,7 @@ from dask.utils import key_split, parse_timedelta
 from distributed import Client, Future
 
 from computemesh import config
-from computemesh.exceptions import DriverError, InvalidRequirementError, JobNotFoundError
+from computemesh.exceptions import DriverError, InvalidRequirementError, JobNotFoundError, WorkspaceError
 from computemesh.kernel.client import dask_compat, job_files, job_store
 from computemesh.kernel.client.connection import Mesh, get_mesh
 from computemesh.kernel.client.futures import LIVE_DISPLAY_DURATION, MeshFuture
@@ -176,12 +177,12 @@ class Job:
             future.result(None if deadline is None else max(0.0, deadline - time.monotonic()))
             for future in self.futures
         ]
-        if self.expires_at is not None:
-            job_files.receive_outputs(self._client, self.id)
+        if self.expires_at is not None and (notice := job_files.receive_outputs(self._client, self.id)):
+            print(notice, file=sys.stderr)
         return results[0] if self.kind == "submit" and len(results) == 1 else results
 
     def download_files(self, directory: str | os.PathLike[str]) -> list[Path]:
-        """Copy the output files that the named jobs of this job's cluster could not deliver yet.
+        """Move the output files that the named jobs of this job's cluster could not deliver to a directory.
 
         A process that uses the same cluster receives these files in its project directory by itself.
 
@@ -221,12 +222,17 @@ class Job:
     def forget(self) -> None:
         """Stop keeping the job. Its results are released when no future refers to them.
 
+        Raises
+        ------
+        WorkspaceError
+            If the cluster still holds output files. See `download_files`.
+
         Examples
         --------
         >>> mesh.job("nightly").forget()  # doctest: +SKIP
         """
-        if self.expires_at is not None:
-            job_files.receive_outputs(self._client, self.id)
+        if self.expires_at is not None and (notice := job_files.receive_outputs(self._client, self.id)):
+            raise WorkspaceError(f"Cannot forget job {self.id!r}. {notice} To discard them, cancel the job.")
         self._unpublish()
         self._futures = None
         _local_jobs.pop(self.id, None)

@@ -438,7 +438,7 @@ def submit_calls(
     rows = list(rows)
     if not rows:
         return []
-    is_job = is_job and stage_job_inputs(mesh)
+    is_job = is_job and spec.get("executor") != "thread" and stage_job_inputs(mesh)
     with local_modules_by_value():
         shared = pack_function(function, shared_kwargs, uploader, collect_uploads(mesh))
         calls = [uploader.upload(pack_arguments(function, row, call_kwargs, shared_kwargs, shared)) for row in rows]

@@ -46,15 +46,21 @@ def attach_workspace(directory: Path, cwd: str = "") -> Iterator[Path]:
 
 def _copy_changes(directory: Path, target: Path, written: Sequence[Path], links: Sequence[Path]) -> None:
     # A task that renames or removes one of the client's entries has only moved or removed its link.
-    moved = {path.readlink(): path for path in set(_list_links(directory)) - set(links)}
-    for link in links:
-        source = target / link.relative_to(directory)
-        if link.is_symlink():
-            continue
-        if source in moved:
-            (destination := target / moved[source].relative_to(directory)).parent.mkdir(parents=True, exist_ok=True)
-            source.replace(destination)
-        elif not os.path.lexists(link) and not source.is_dir():
+    expected = {link: target / link.relative_to(directory) for link in links}
+    moved = {path.readlink(): path for path in _list_links(directory) if path.readlink() != expected.get(path)}
+    moved = {source: path for source, path in moved.items() if source in expected.values()}
+    # The targets of some moves are the sources of others.
+    destinations = {source: target / path.relative_to(directory) for source, path in moved.items()}
+    while destinations:
+        source = next((source for source, path in destinations.items() if path not in destinations), None)
+        if source is None:
+            raise WorkspaceError(
+                f"A task with uploads cannot exchange the names of {format_names(list(map(str, destinations)))}."
+            )
+        destinations[source].parent.mkdir(parents=True, exist_ok=True)
+        source.replace(destinations.pop(source))
+    for link, source in expected.items():
+        if source not in moved and not os.path.lexists(link) and not source.is_dir():
             source.unlink(missing_ok=True)
     for name in written:
         (target / name).parent.mkdir(parents=True, exist_ok=True)

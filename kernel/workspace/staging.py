@@ -28,7 +28,12 @@ from computemesh.workspace.blocks import BlockClient, hash_block, read_blocks
 MAX_ENTRIES = 20_000
 """The number of paths in a snapshot. Each staged task causes a check of all of them."""
 MAX_REMEMBERED_COMMITS = 1000
-_DISK_FULL = (errno.ENOSPC, errno.EDQUOT)
+_REJECTIONS = (
+    errno.EACCES, errno.EPERM, errno.EROFS, errno.EINVAL, errno.EILSEQ, errno.EEXIST, errno.ENOENT, errno.ENOTDIR,
+    errno.EISDIR, errno.ENOTEMPTY, errno.ELOOP, errno.ENAMETOOLONG, errno.EFBIG,
+)  # fmt: skip
+"""The errors that would occur again."""
+_PROTECTED = "tasks cannot change hidden paths, read-only files or existing source files"
 
 
 class Stager:
@@ -153,19 +158,22 @@ class Stager:
     # Changes
 
     def commit(self, root: str, changes: Sequence[FileChange]) -> CommitResult:
-        """Apply changes to the directory `root` in order, until its disk is full."""
+        """Apply changes to the directory `root` in order, until one fails for a reason that can pass."""
         rejected: dict[bytes, str] = {}
         for index, change in enumerate(changes):
             path = f"{root}/{os.fsdecode(change.path)}"
+            if rejected and change.entry is None:  # The rejected file may be this one under a new name.
+                rejected[change.path] = "it was not removed, because another change has failed"
+                continue
             try:
+                self._files.find_export(path)
                 if change.entry is not None:
                     self._create_parents(root, change.path)
                 self._apply(path, change)
             except OSError as error:
-                if error.errno in _DISK_FULL:
-                    return CommitResult(index, rejected)
-                rejected[change.path] = error.strerror or str(error)
-                print(f"Cannot save a task's change of {path}: {rejected[change.path]}.", file=sys.stderr)
+                if error.errno not in _REJECTIONS:
+                    return CommitResult(index, rejected, error.strerror or str(error))
+                rejected[change.path] = _PROTECTED if error.errno == errno.EACCES else os.strerror(error.errno or 0)
             self._outputs.add(path)
         return CommitResult(len(changes), rejected)
 
@@ -193,7 +201,7 @@ class Stager:
         elif entry.kind is not EntryKind.FILE:
             raise PermissionError(errno.EPERM, "Tasks can create only files and directories")
         elif change.append:
-            self._write(name, self._call(messages.OpenForWriting(name, entry.mode)), entry.blocks, append=True)
+            self._append(name, entry)
         elif is_expected or not is_file:
             self._replace(name, entry)
         elif not self._has_contents(path, entry):
@@ -207,6 +215,17 @@ class Stager:
     def _has_contents(self, path: str, entry: Entry) -> bool:
         with self._files.open(path, os.O_RDONLY) as descriptor:
             return tuple(map(hash_block, read_blocks(descriptor))) == entry.blocks
+
+    def _append(self, name: bytes, entry: Entry) -> None:
+        opened = self._call(messages.OpenForWriting(name, entry.mode))
+        try:
+            self._write(name, opened, entry.blocks, append=True)
+        except OSError:
+            with suppress(OSError):  # The change may be sent again.
+                self._call(messages.SetAttributes(name, size=opened.get_attributes().size))
+            raise
+        with suppress(OSError):
+            self._call(messages.SetAttributes(name, mtime=entry.mtime))
 
     def _replace(self, name: bytes, entry: Entry, backup: bytes = b"") -> None:
         created = self._call(messages.CreateReplacement(name, entry.mode))

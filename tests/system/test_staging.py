@@ -22,6 +22,7 @@ from computemesh.models.staging import Entry, EntryKind, FileChange
 from computemesh.models.workspace import AccessMode, DirectoryAccess, WorkspaceAccess
 from computemesh.protocol import workspace as messages
 from computemesh.protocol.workspace import BLOCK_SIZE
+from computemesh.scheduler_plugin.server import staging_area
 from computemesh.scheduler_plugin.server.staging_area import StagingArea
 from computemesh.workspace.blocks import BlockClient
 from computemesh.workspace.connection import WorkspaceClient
@@ -241,3 +242,107 @@ def test_full_store_keeps_earlier_outputs(cluster):
         write_tree(copy, {"second": os.urandom(2 * LIMIT)})
     cluster.reconnect()
     assert read_tree(cluster.root) == {"first": data}
+
+
+@pytest.mark.parametrize("change", [lambda path: path.chmod(0o644), lambda path: path.rename(path.with_name("new"))])
+def test_placeholder_is_never_saved(cluster, change):
+    write_tree(cluster.root, {"large": bytes(LIMIT + 1)})
+    with pytest.raises(WorkspaceError, match="no copy of its contents"), cluster.run() as copy:
+        change(copy / "large")
+    assert read_tree(cluster.root) == {"large": bytes(LIMIT + 1)}
+
+
+def test_omitted_file_can_be_overwritten(cluster):
+    write_tree(cluster.root, {"large": bytes(LIMIT + 1)})
+    node = cluster.add_node()
+    with cluster.run(node) as copy:
+        node.release_placeholder(f"{cluster.root}/large", remove=True)
+        write_tree(copy, {"large": b"small"})
+    assert read_tree(cluster.root) == {"large": b"small"}
+
+
+def test_rejected_move_keeps_source(cluster):
+    write_tree(cluster.root, {"draft": b"1"})
+    with pytest.raises(WorkspaceError, match="hidden paths"), cluster.run() as copy:
+        (copy / "draft").rename(copy / ".env")
+    assert read_tree(cluster.root) == {"draft": b"1"}
+
+
+def test_rewrite_in_append_mode(cluster):
+    write_tree(cluster.root, {"out": b"old"})
+    node = cluster.add_node()
+    with cluster.run(node) as copy:
+        node.record_write(f"{cluster.root}/out", os.O_RDWR | os.O_APPEND)
+        with (copy / "out").open("a+b") as file:
+            file.truncate(0)
+            file.write(b"longer")
+    assert read_tree(cluster.root) == {"out": b"longer"}
+
+
+def test_threads_append_to_open_file(cluster):
+    write_tree(cluster.root, {"log": b"0"})
+    node = cluster.add_node()
+    with cluster.run(node) as copy, (copy / "log").open("ab") as slow:
+        node.record_write(f"{cluster.root}/log", os.O_WRONLY | os.O_APPEND)
+        write_tree(cluster.root, {"log": b"01"})
+        with cluster.run(node), (copy / "log").open("ab") as fast:
+            fast.write(b"2")
+        assert read_tree(cluster.root) == {"log": b"012"}
+        slow.write(b"3")
+    assert read_tree(cluster.root) == {"log": b"0123"}
+
+
+@pytest.mark.parametrize("number", [errno.ENOSPC, errno.ETIMEDOUT])
+def test_interrupted_append_is_applied_once(cluster, monkeypatch, number):
+    def download(blocks):
+        yield next(original(blocks))
+        if len(blocks) > 1:
+            raise OSError(number, "failure")
+
+    write_tree(cluster.root, {"log": b"0"})
+    node, data, original = cluster.add_node(), os.urandom(BLOCK_SIZE + 1), cluster.store.download
+    cluster.submit_job()
+    with cluster.run(node, is_job=True) as copy, (copy / "log").open("ab") as file:
+        node.record_write(f"{cluster.root}/log", os.O_WRONLY | os.O_APPEND)
+        file.write(data)
+    with cluster.run(node, is_job=True) as copy:
+        (copy / "log").rename(copy / "done")
+    with monkeypatch.context() as patch:
+        patch.setattr(cluster.store, "download", download)
+        cluster.reconnect()
+    assert read_tree(cluster.root) == {"log": b"0"}
+    cluster.reconnect()
+    assert read_tree(cluster.root) == {"done": b"0" + data}
+
+
+def test_refused_output_is_kept(cluster):
+    cluster.submit_job()
+    with cluster.run(is_job=True) as copy:
+        write_tree(copy, {".env": b"1"})
+    cluster.reconnect()
+    blocks = msgspec.msgpack.decode(cluster.store.call(messages.DeliverJobChanges()))
+    ((change,),) = cluster.store.load(blocks, dict[bytes, list[FileChange]]).values()
+    assert list(cluster.store.download(change.entry.blocks)) == [b"1"]
+
+
+def test_job_outlasts_stalled_client(cluster, monkeypatch):
+    async def stall(request):
+        await resumed.wait()
+        return await original(request)
+
+    cluster.submit_job()
+    resumed, original = asyncio.Event(), cluster.try_exchange
+    monkeypatch.setattr(staging_area, "CLIENT_TIMEOUT", 0.01)
+    monkeypatch.setattr(cluster, "try_exchange", stall)
+    for name in ("first", "second"):
+        with cluster.run(is_job=True) as copy:
+            write_tree(copy, {name: b"1"})
+    cluster.loop.call_soon_threadsafe(resumed.set)
+    cluster.reconnect()
+    assert read_tree(cluster.root) == {"first": b"1", "second": b"1"}
+
+
+def test_oversized_commit_is_refused(cluster):
+    (digest,) = cluster.store.upload([bytes(BLOCK_SIZE)])
+    commit = messages.Commit(os.fsencode(cluster.root), (digest,) * 30_000)
+    assert cluster.stager.handle(messages.Request(b"1", commit)).error == "E2BIG"

@@ -142,6 +142,14 @@ class TestAnyAccess:
         kernel.run(f"%%mesh --file ../../private/uploaded.txt\n{cell}")
         assert (project / "notebooks/both.txt").read_text() == "upload"
         assert not (project / "notebooks/uploaded.txt").exists()
+        cell = "os.replace('shared.txt', 'renamed.txt'); os.replace('both.txt', 'shared.txt')"
+        kernel.run(f"%%mesh --file ../../private/uploaded.txt\n{cell}")
+        assert [(project / "notebooks" / name).read_text() for name in ("renamed.txt", "shared.txt")] == [
+            "load",
+            "upload",
+        ]
+        kernel.run("%%mesh --file ../../private/uploaded.txt\nos.remove('renamed.txt')")
+        assert not any((project / "notebooks" / name).exists() for name in ("both.txt", "renamed.txt"))
 
     def test_papermill(self, harness, tmp_path):
         (tmp_path / "in.txt").write_text("data")
@@ -279,8 +287,9 @@ class TestMount:
         finally:
             subprocess.run(["umount", "--lazy", tmp_path], check=True)
 
-    def test_job_outlives_client(self, harness, tmp_path):
-        check_job_outlives_client(harness, tmp_path, "desk")
+    @pytest.mark.parametrize("download", [False, True])
+    def test_job_outlives_client(self, harness, tmp_path, download):
+        check_job_outlives_client(harness, tmp_path, "desk", download)
 
 
 @contextmanager
@@ -297,7 +306,7 @@ def start_unmounted_node(harness: MeshHarness, kernel: Kernel) -> Iterator[None]
         harness.stop("plain")
 
 
-def check_job_outlives_client(harness: MeshHarness, project: Path, node: str) -> None:
+def check_job_outlives_client(harness: MeshHarness, project: Path, node: str, download: bool = False) -> None:
     """Run one task while the notebook is connected, and two after it has exited."""
     (project / "in.txt").write_text("data")
     (project / "log.txt").write_text("0")
@@ -330,8 +339,11 @@ def convert(index):
             kernel.run(IMPORTS + "job = mesh.job('later'); Event('go', job.futures[0].client).set()")
             result = kernel.run("job.result()")
             assert (result.value, "out/1.txt, out/2.txt are still on the cluster" in result.text) == ("[1, 2]", True)
-            kernel.run("job.download_files('copy')")
-        assert (elsewhere / "copy/out/2.txt").read_text() == "DATA"
+            assert "Cannot forget" in kernel.execute("job.forget()").error
+            if download:
+                assert "appended is in" in kernel.run("job.download_files('copy'); job.forget()").text
+                assert [(elsewhere / "copy" / name).read_text() for name in ("out/2.txt", "log.txt")] == ["DATA", "++"]
+                return
         assert not (project / "out/2.txt").exists()
         with start_kernel(project, home) as kernel:
             assert "still on the cluster" not in kernel.run(IMPORTS + "mesh.job('later').result()").text
@@ -383,7 +395,7 @@ class TestStaging:
         [
             "open('../in.txt').read()",
             "Path('../in.txt').resolve().read_text()",
-            "pyarrow.memory_map('../in.txt').read().decode()",
+            "pyarrow.fs.LocalFileSystem().open_input_file('../in.txt').read().decode()",
             "subprocess.getoutput('cat ../in.txt')",
             "''.join(open(name).read() for name in glob.glob('../in.txt'))",
         ],
@@ -420,7 +432,8 @@ class TestStaging:
         [
             ("open('{project}/model.py')", "it cannot mount the workspace"),
             ("os.path.getsize('../large')", "staging-limit"),
-            ("pyarrow.memory_map('../large').read()", "Permission denied"),
+            ("pyarrow.fs.LocalFileSystem().open_input_file('../large').read()", "Permission denied"),
+            ("os.chmod('../large', 0o644)", "had no copy of its contents"),
             ("os.path.exists('../secret.csv')", "is excluded"),
             ("open('../model.py', 'w')", "Permission denied"),
             ("Path('.env').write_text('x')", "cannot save"),
@@ -433,7 +446,7 @@ class TestStaging:
     def test_other_node_takes_over(self, kernel, project):
         for read in (
             f"open('{project}/large').read()",
-            f"pyarrow.memory_map('{project}/large').read()",
+            f"pyarrow.fs.LocalFileSystem().open_input_file('{project}/large').read()",
             "open('../large').read()",
         ):
             values = kernel.value(f"client.gather(client.map(lambda i: time.sleep(0.1) or len({read}), range(12)))")
