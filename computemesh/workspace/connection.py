@@ -68,6 +68,15 @@ def enable_keepalive(connection: socket.socket) -> None:
             connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
 
 
+def raise_malloc_thresholds() -> None:
+    """Make this process reuse the memory of frames, instead of taking page faults for each one.
+
+    When glibc frees a large block, it raises the thresholds above which it returns memory to the operating system. See
+    M_MMAP_THRESHOLD in mallopt(3). Each arena then keeps up to twice the block's size. Other allocators are unaffected.
+    """
+    bytes(2 * messages.MAX_FRAME_SIZE)
+
+
 class Connection:
     """One connection. Only one thread may use it at a time. Failures raise `OSError`."""
 
@@ -119,6 +128,7 @@ class Connector:
         )
         self._context.server_name = metadata["cluster"]
         self._context.set_alpn_protocols([messages.ALPN_PROTOCOL])
+        raise_malloc_thresholds()
 
     def connect(self, hello: Hello) -> Connection:
         """Open a connection and send `hello`. Raise `OSError` on failure."""

@@ -21,7 +21,7 @@ from computemesh.protocol.workspace import Hello, Purpose, Response
 from computemesh.scheduler_plugin.server.staging_area import StagingArea
 from computemesh.security.certificates import Role, parse_peer
 from computemesh.security.dask_tls import ClusterSecurity
-from computemesh.workspace.connection import CONNECT_TIMEOUT, enable_keepalive
+from computemesh.workspace.connection import CONNECT_TIMEOUT, enable_keepalive, raise_malloc_thresholds
 from computemesh.workspace.locks import LockTable
 
 logger = logging.getLogger("computemesh.scheduler_plugin")
@@ -90,6 +90,7 @@ class WorkspaceRelay:
         self._verifier, self._has_worker, self._grace_period = security.verifier, has_worker, grace_period
         self._context: ssl.SSLContext = security.get_listen_args("scheduler")["ssl_context"]
         self._context.set_alpn_protocols([messages.ALPN_PROTOCOL])
+        raise_malloc_thresholds()
         self._idle: list[_Peer] = []
         self._connections: set[_Peer] = set()  # Of file servers, both idle and busy.
         self._servers: set[str] = set()
