@@ -73,13 +73,17 @@ def _open(parent: int, name: str, flags: int = os.O_RDONLY) -> int:
 
 def _enter(parent: int, name: str, status: os.stat_result, access: int) -> tuple[int, _Level] | None:
     """Open and list a directory. Return None if that fails."""
-    if status.st_mode & access != access and status.st_uid == os.geteuid():
+    needs_access = status.st_mode & access != access and status.st_uid == os.geteuid()
+    if needs_access:
         with contextlib.suppress(OSError, NotImplementedError):
             _change_mode(parent, name, stat.S_IMODE(status.st_mode) | access)
     with contextlib.suppress(OSError), contextlib.ExitStack() as undo:
         descriptor = _open(parent, name)
         undo.callback(os.close, descriptor)
         level = _Level(name, os.fstat(descriptor), os.listdir(descriptor))  # noqa: PTH208 - not a path
+        if needs_access and not level.pending:  # It hides nothing, and staged workspaces rely on its mode.
+            os.fchmod(descriptor, stat.S_IMODE(status.st_mode))
+            return None
         undo.pop_all()
         return descriptor, level
     return None
