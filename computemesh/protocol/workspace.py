@@ -146,6 +146,12 @@ class Rename(_Operation, frozen=True):
     target: bytes
 
 
+class Link(_Operation, frozen=True):
+    """Create the hard link `target` to a file."""
+
+    target: bytes
+
+
 class TakeSnapshot(_Operation, frozen=True):
     """Upload a shared directory to the scheduler's store. Return the `Blocks` of its `Snapshot` as data."""
 
@@ -157,7 +163,7 @@ class Commit(_Operation, frozen=True):
 
 
 Query = Exists | Stat | ListDirectory | ReadLink | OpenForReading | Read
-Change = OpenForWriting | CreateReplacement | Publish | Write | SetAttributes | MakeDirectory | Remove | Rename
+Change = OpenForWriting | CreateReplacement | Publish | Write | SetAttributes | MakeDirectory | Remove | Rename | Link
 
 
 class Request(msgspec.Struct, frozen=True, array_like=True):

@@ -18,7 +18,7 @@ import msgspec
 
 from computemesh import config
 from computemesh.exceptions import ConfigurationError, WorkspaceError
-from computemesh.kernel.workspace.rules import IGNORE_FILE, ExportRules, read_patterns
+from computemesh.kernel.workspace.rules import IGNORE_FILE, ExportRules, read_inherited_patterns, read_patterns
 from computemesh.models.workspace import SharedDirectory, WorkspaceSpec, find_spec_problem, is_inside
 
 PROJECT_MARKERS = (IGNORE_FILE, ".git", "pyproject.toml")
@@ -89,18 +89,19 @@ def select_workspace() -> Workspace | None:
     writable = {str(root): not read_only} if root else {}
     for key, is_writable in (("directories", not read_only), ("read-only-directories", False)):
         writable |= {str(_resolve(path, key)): is_writable for path in config.get_list(f"workspace.{key}")}
-    exports = []
+    exports, excluded = [], config.get_list("workspace.exclude")
     for path in sorted(writable):
         # A nested directory with other permissions stays in the list, and is reported as invalid below.
         if not is_inside(path, (other for other in writable if other != path and writable[other] == writable[path])):
             try:
-                patterns = read_patterns(Path(path), config.get_list("workspace.exclude"))
+                patterns, inherited = read_patterns(Path(path), excluded), read_inherited_patterns(Path(path))
             except (OSError, ValueError) as error:
                 raise ConfigurationError(
                     f"Cannot read the exclusions of {path}: {error}. Correct {IGNORE_FILE} or "
                     "computemesh.workspace.exclude."
                 ) from None
-            exports.append(ExportRules(path, writable[path], patterns, config.get("workspace.protect-sources")))
+            protect_sources = config.get("workspace.protect-sources")
+            exports.append(ExportRules(path, writable[path], patterns, protect_sources, excluded, inherited))
     origin = hashlib.sha256(repr((_identify_machine(), os.geteuid(), exports)).encode()).hexdigest()[:32]
     spec = WorkspaceSpec(origin, str(cwd), tuple(SharedDirectory(item.path, item.writable) for item in exports))
     if problem := find_spec_problem(spec):

@@ -17,7 +17,7 @@ from typing import NoReturn
 
 from msgspec.structs import replace
 
-from computemesh.kernel.workspace.rules import ExportRules, has_marker
+from computemesh.kernel.workspace.rules import IGNORE_FILE, ExportRules, has_marker
 from computemesh.models.workspace import is_inside
 from computemesh.protocol import workspace as messages
 from computemesh.protocol.workspace import Attributes, Response
@@ -45,6 +45,12 @@ def _describe_open(descriptor: int) -> Attributes:
         with suppress(OSError):  # Not all file systems have generation numbers.
             generation = int.from_bytes(fcntl.ioctl(descriptor, _FS_IOC_GETVERSION, bytes(8))[:4], sys.byteorder)
     return replace(_describe(status), inode=status.st_ino ^ generation << 32)
+
+
+def _get_ignore_version(export: ExportRules) -> Attributes | None:
+    with suppress(OSError):
+        return _describe(Path(export.path, IGNORE_FILE).stat())
+    return None
 
 
 def _raise(error: OSError) -> NoReturn:
@@ -76,7 +82,8 @@ class FileServer:
     """
 
     def __init__(self, exports: Sequence[ExportRules]) -> None:
-        self._exports = exports
+        self._exports = list(exports)
+        self._ignore_files = [_get_ignore_version(export) for export in exports]
         # Held from the check of a path until its use, so that a concurrent rename cannot redirect it.
         self._namespace_lock = threading.Lock()
         self._change_lock = threading.Lock()
@@ -168,6 +175,8 @@ class FileServer:
                 self._partials.discard(path)
             case messages.Rename():
                 self._rename(path, os.fsdecode(operation.target))
+            case messages.Link():
+                self._link(path, os.fsdecode(operation.target))
         return None
 
     # Access checks
@@ -175,9 +184,12 @@ class FileServer:
     def find_export(self, path: str) -> ExportRules:
         """Return the shared directory that contains a normalized path. Raise `PermissionError` if there is none."""
         if os.path.normpath(path) == path:
-            for export in self._exports:
+            for index, export in enumerate(self._exports):
                 if is_inside(path, (export.path,)):
-                    return export
+                    if (version := _get_ignore_version(export)) != self._ignore_files[index]:
+                        self._exports[index] = export.reload()
+                        self._ignore_files[index] = version
+                    return self._exports[index]
         _fail(errno.EACCES)
 
     def _check_visible(self, path: str, is_directory: bool = False) -> ExportRules:
@@ -280,6 +292,14 @@ class FileServer:
             _fail(errno.EINVAL)
         self._rename(partial, path)
         self._partials.discard(partial)
+
+    def _link(self, path: str, target: str) -> None:
+        self._check_writable(target)
+        # A second name would let nodes change a source file after the user has edited it.
+        is_source = any(self.find_export(name).is_protected(name) for name in (path, target))
+        if is_source or not stat.S_ISREG(os.lstat(path).st_mode):
+            _fail(errno.EPERM)
+        os.link(path, target)
 
     def _rename(self, path: str, target: str) -> None:
         self._check_writable(path)

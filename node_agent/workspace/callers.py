@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import re
 import signal
+import stat
 from contextlib import suppress
 from pathlib import Path
 
@@ -16,6 +18,21 @@ def is_interrupted(thread: int) -> bool:
     with suppress(OSError):
         masks = re.findall(rb"\n(?:Sig|Shd)Pnd:\s*(\w+)", Path(f"/proc/{thread}/status").read_bytes())
         return any(int(mask, 16) >> (number - 1) & 1 for mask in masks for number in (signal.SIGINT, signal.SIGKILL))
+    return False
+
+
+def is_writing(thread: int, path: bytes) -> bool:
+    """Return whether a thread's process has a descriptor with which it can write to `path`."""
+    target = Path(os.fsdecode(path))
+    with suppress(OSError), os.scandir(f"/proc/{thread}/fd") as descriptors:
+        for descriptor in descriptors:
+            # The permissions of the link show the access mode. Neither call reaches the file system.
+            with suppress(OSError):
+                if (
+                    Path(descriptor).readlink() == target
+                    and descriptor.stat(follow_symlinks=False).st_mode & stat.S_IWUSR
+                ):
+                    return True
     return False
 
 

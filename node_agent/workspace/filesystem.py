@@ -39,6 +39,8 @@ MAX_BUFFERED_FILES = 32
 MAX_CACHED_VERSIONS = 100_000
 MAX_THREADS = 256
 """Each request to an unreachable client occupies a thread, and killing a task needs a free one."""
+WRITE_DELAY = 0.25
+"""Seconds after which buffered writes are sent even if their file stays open, like a log."""
 LOCK_POLL_INTERVAL = 0.05  # seconds
 RELEASE_DELAY = 0.5
 """Seconds that a non-blocking flock(2) waits. The kernel releases the lock of a closed file in the background."""
@@ -98,8 +100,22 @@ class WorkspaceFileSystem:
         self._cached_versions: dict[bytes, Attributes] = {}
         now = time.time_ns()
         self._fixed_directory = Attributes(stat.S_IFDIR | 0o755, 0, 0, now, now)
+        self._written = threading.Event()
+        self._writer = threading.Thread(target=self._write_in_background, daemon=True)
+        self._writer.start()
+
+    def _write_in_background(self) -> None:
+        while self._written.wait():
+            time.sleep(WRITE_DELAY)
+            self._written.clear()
+            for file in list(self._files.values()):
+                if file.has_unwritten_data and not file.partial:
+                    with suppress(OSError):  # The file's next write or close reports it.
+                        file.flush()
 
     def _is_interrupted(self) -> bool:
+        if threading.current_thread() is self._writer:
+            return False
         caller = self._get_caller()
         return callers.is_interrupted(caller) or callers.was_killed(caller)
 
@@ -205,6 +221,10 @@ class WorkspaceFileSystem:
             file.drop_read_buffers()
             file.path = target + file.path[len(source) :]
 
+    def link(self, new: str, existing: str) -> None:
+        """Create a hard link. Zarr uses one to create a file only if it does not exist."""
+        self._call(messages.Link(self._synchronize(existing), self._resolve(new)))
+
     def chmod(self, path: str, mode: int) -> None:
         """Change the permissions."""
         self._call(messages.SetAttributes(self._locate(path), mode=mode))
@@ -247,6 +267,7 @@ class WorkspaceFileSystem:
         if info.flags & os.O_TRUNC and not exclusive and not append:
             response = self._call(messages.CreateReplacement(target, 0o666 if mode is None else mode))
             file = OpenFile(self._remote, target, response.get_attributes(), partial=response.data)
+            file.opener = self._get_caller()
         elif access == os.O_RDONLY and mode is None:
             response = self._call(messages.OpenForReading(self._synchronize(path), cached))
             file = OpenFile(self._remote, target, response.get_attributes(), data=response.data)
@@ -289,6 +310,7 @@ class WorkspaceFileSystem:
             if other is not file and other.has_unwritten_data and other.attributes.inode == file.attributes.inode:
                 other.flush()  # This keeps the order of the writes.
         file.write(offset, data)
+        self._written.set()
         return len(data)
 
     def fsync(self, _path: str, _datasync: int, info: FileInfo) -> None:
@@ -296,10 +318,13 @@ class WorkspaceFileSystem:
         self._files[info.fh].flush()
 
     def flush(self, _path: str, info: FileInfo) -> None:
-        """Publish a file whose descriptor is closed, unless its process was killed before it was complete."""
-        file = self._files[info.fh]
-        if file.partial and callers.was_killed(self._get_caller()):
-            return
+        """Publish a file whose last descriptor is closed, unless its process was killed before it was complete."""
+        file, caller = self._files[info.fh], self._get_caller()
+        if file.partial:
+            file.is_complete = not callers.was_killed(caller)
+            # A shell closes a copy of the descriptor before it writes, and so does each program that it starts.
+            if not file.is_complete or any(callers.is_writing(thread, file.path) for thread in {caller, file.opener}):
+                return
         file.publish()
 
     def release(self, _path: str, info: FileInfo) -> None:

@@ -56,6 +56,10 @@ class OpenFile:
         self._remote, self.path, self.attributes, self.partial, self._append = remote, path, attributes, partial, append
         self.lock_path = path
         """The name of the file's locks, which a rename does not change."""
+        self.opener = 0
+        """The ID of the thread that has opened a partial file."""
+        self.is_complete = False
+        """Whether the latest close of a descriptor of the partial file was not caused by a signal."""
         self._lock = threading.RLock()
         self._head = data
         self._blocks: dict[int, Future[Response]] = {}
@@ -154,7 +158,10 @@ class OpenFile:
                 self.partial = b""
 
     def close(self) -> None:
-        """Remove an unpublished partial file, or send the remaining data of a file that is changed in place."""
+        """Remove an incomplete partial file, or send the remaining data of a file that is changed in place."""
+        if self.is_complete:  # Its process has had another descriptor for the same path.
+            with suppress(OSError):
+                self.publish()
         with self._lock, suppress(OSError):
             partial, self.partial = self.partial, b""
             if partial:

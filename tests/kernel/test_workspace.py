@@ -11,7 +11,7 @@ import pytest
 from computemesh.exceptions import ConfigurationError
 from computemesh.kernel.workspace.export import find_project, select_workspace
 from computemesh.kernel.workspace.files import FileServer
-from computemesh.kernel.workspace.rules import ExportRules, read_patterns
+from computemesh.kernel.workspace.rules import IDENTITY_FILES, ExportRules, read_patterns
 from computemesh.protocol import workspace as messages
 
 
@@ -65,6 +65,31 @@ def test_recreated_file_is_stale(node, root):
     (root / "data/a.csv").write_text("other")  # File systems such as ext4 reuse the inode number.
     assert node.send(messages.Write, "data/a.csv", inode, 0, b"x").error == "ESTALE"
     assert (root / "data/a.csv").read_text() == "other"
+
+
+def test_hard_links(node, root):
+    assert not node.send(messages.Link, "data/a.csv", node.path("data/b.csv")).error
+    for source, target in ((".env", "copy"), ("src/model.py", "copy"), ("data/a.csv", "new.py"), ("alias", "copy")):
+        assert node.send(messages.Link, source, node.path(target)).error in ("EACCES", "EPERM")
+
+
+def test_ignore_file_is_reloaded(node, root):
+    (root / ".meshignore").write_text("a.csv\n")
+    assert node.send(messages.Stat, "data/a.csv").error == "EACCES"
+
+
+def test_nested_project_inherits_exclusions(root, monkeypatch):
+    (root / "keys/pyproject.toml").touch()
+    monkeypatch.chdir(root / "keys")
+    with dask.config.set({"computemesh.workspace.enabled": True}):
+        (export,) = select_workspace().exports
+    assert (export.path, export.is_excluded(str(root / "keys/id"), False)) == (str(root / "keys"), True)
+
+
+def test_only_mesh_identities_are_hidden(node, root):
+    for name, error in zip(IDENTITY_FILES, ("", "EACCES"), strict=True):
+        (root / "data" / name).touch()
+        assert node.send(messages.Stat, "data/a.csv").error == error
 
 
 def test_links_are_not_followed(node, root):
