@@ -38,7 +38,7 @@ class Entry(msgspec.Struct, frozen=True, array_like=True):
     mtime: int = 0
     blocks: Blocks = ()
     target: bytes = b""
-    """The relative target of a link."""
+    """The relative target of a link, or ``/`` for an omitted link."""
 
 
 class Snapshot(msgspec.Struct, frozen=True):

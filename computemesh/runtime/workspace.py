@@ -21,6 +21,7 @@ import traceback
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, nullcontext, suppress
 from enum import Enum, auto
+from importlib import import_module
 from importlib.machinery import ModuleSpec, PathFinder
 from pathlib import Path
 from types import FrameType
@@ -57,8 +58,11 @@ _EXCLUDED = (
 )
 _UNSTAGED = (
     "the path was not copied for this task, because the workspace exceeds computemesh.workspace.staging-limit or has "
-    "too many files. Raise the limit, or list unused files in .meshignore"
+    "too many files. Raise the limit, list unused files in .meshignore, or use its absolute path on a mounting node"
 )
+_MIXED = "this staged task has used both its relative and its absolute path, which are two files. Use only one of them"
+_IMPORT_SYSTEM = ("importlib._bootstrap", "_frozen_importlib")
+_SOURCE_READERS = ("linecache", "inspect", "tblib")
 _OUTSIDE = (
     "it is outside the workspace. Use a path in the project directory, or add its directory to "
     "computemesh.workspace.directories and restart the kernel"
@@ -125,9 +129,10 @@ def enter_workspace(is_worker: bool = False) -> None:
     event_loop_thread = threading.get_ident() if is_worker else None
     _guard = guard = PathGuard(access, _list_node_directories(), _exists_on_client, event_loop_thread)
     if (directory := find_unmounted_directory()) is not None:
-        os.chdir(_get_mirror(guard, access, directory).locate(access.cwd))
+        _get_mirror(guard, access, directory).enter()
         _wrap_probe(guard, "lstat")
         _wrap_probe(guard, "access")
+        _wrap_process_start(guard)
     else:
         try:
             os.chdir(access.cwd if access.provides(access.cwd) else _create_placeholder())
@@ -188,21 +193,27 @@ def _is_file_error(error: BaseException | None) -> bool:
 
 
 @contextmanager
-def stage_for_job() -> Iterator[Path | None]:
-    """Run a task of a named job with a copy of the workspace, so that it does not depend on the client.
+def use_mirror(is_job: bool = False) -> Iterator[Mirror | None]:
+    """Stage the project directory even if this node has mounted it, and save the changes after the block.
 
-    Yield the working directory. It is None if the node has the directory itself. Only a task with its own process may
-    call this.
+    A task of a named job (`is_job`) then does not depend on the client. Yield None if there is no project directory, or
+    if a job can use it directly.
     """
     access = get_access()
-    directory = None if access is None else access.find(access.cwd)
-    if _guard is None or access is None or directory is None or directory.mode is AccessMode.DIRECT:
+    directory = None if access is None or os.name != "posix" else access.find(access.cwd)
+    if _guard is None or access is None or directory is None or (is_job and directory.mode is AccessMode.DIRECT):
         yield None
         return
     mirror = _get_mirror(_guard, access, directory)
     with nullcontext() if mirror.in_task else mirror.run_task():
-        mirror.stage(is_job=True)
-        yield mirror.locate(access.cwd)
+        mirror.stage(is_job)
+        yield mirror
+
+
+def save_staged_files() -> None:
+    """Save the current task's changes so far, if it is staged. A checkpoint must not skip the code that wrote them."""
+    if _guard is not None and _guard.mirror is not None:
+        _guard.mirror.commit()
 
 
 def locate_directory(path: str = "") -> Path | None:
@@ -278,7 +289,8 @@ class PathGuard:
             self.stage_for(arguments[0])
             if event == "os.remove" and not self.mirror.is_transferring:
                 self._release_placeholder(self.resolve(arguments[0]), remove=False)
-        elif self.mirror is not None and event in _PROCESS_EVENTS and not _is_importing():
+        elif self.mirror is not None and event in _PROCESS_EVENTS and not _is_called_by(_IMPORT_SYSTEM):
+            # The programs that a library starts during its import need no files of the user.
             self.stage_for(".")
         if event in _EVENTS:
             use = Use.WRITE if event == "open" and arguments[2] & _WRITE_FLAGS else _EVENTS[event]
@@ -327,6 +339,11 @@ class PathGuard:
             return
         directory = self._access.find(path)
         if directory is not None and directory.mode is not AccessMode.NONE:
+            mirror = self.mirror
+            if mirror is not None and mirror.in_task and directory == mirror.directory:
+                is_write = use is Use.WRITE and not _exists_as_directory(path)
+                if not mirror.record_use(path, is_write, in_copy=False):
+                    raise self._fail(path, _MIXED)
             if directory.mode is AccessMode.DIRECT:
                 self._check_direct(path, use, directory.writable)
             elif use is Use.LIST:
@@ -363,16 +380,17 @@ class PathGuard:
             raise self._fail(
                 local, "the path lies in another task's copy of the workspace. Pass relative paths instead"
             )
-        if use is Use.PROBE and local.endswith(CODE_SUFFIXES) and not mirror.is_staged:
+        if (
+            use is Use.PROBE
+            and not mirror.is_staged
+            and local.endswith(CODE_SUFFIXES)
+            and _is_called_by(_SOURCE_READERS)
+        ):
             return
         self.stage_for(local)
         if use is Use.WRITE and flags & os.O_TRUNC:
             self._release_placeholder(local, remove=True)
         path = mirror.translate(resolved := os.path.realpath(local)) or resolved
-        if self.is_mounted(resolved):  # An omitted file is a link to the mount.
-            with suppress(OSError):
-                os.stat(resolved)  # noqa: PTH116 - the wrapper explains an absent client
-            return
         if not mirror.is_staged or not is_inside(path, (mirror.directory.path,)):
             is_parent = is_inside(mirror.directory.path, (path,)) and use is not Use.LIST
             if not is_parent and use is Use.WRITE and self._access.find(path) is None:
@@ -380,6 +398,8 @@ class PathGuard:
             if not is_parent:
                 self.check(path, use)
             return
+        if not mirror.record_use(path, use is Use.WRITE, in_copy=True):
+            raise self._fail(path, _MIXED)
         if use is Use.WRITE and not _is_incidental(path, use) and not _exists_as_directory(local):
             if not mirror.directory.writable:
                 raise self._fail(path, "the directory is read-only")
@@ -390,9 +410,7 @@ class PathGuard:
             raise self._fail(path, _EXCLUDED)
         if entry.kind is not EntryKind.HIDDEN:
             prefix = f"it {UNAVAILABLE_TEXT}, and " if mirror.directory.mode is AccessMode.NONE else ""
-            raise self._fail(
-                path, prefix + (_UNSTAGED if entry.size or entry.kind is EntryKind.UNLISTED else _EXCLUDED)
-            )
+            raise self._fail(path, prefix + (_EXCLUDED if entry.target else _UNSTAGED))
 
     def _check_direct(self, path: str, use: Use, writable: bool) -> None:
         if use is Use.WRITE and not writable and not _is_incidental(path, use) and not Path(path).is_dir():
@@ -439,9 +457,8 @@ class PathGuard:
         return WorkspaceError(f"Node {self._access.node} cannot use {path}: {reason}.")
 
 
-def _is_importing() -> bool:
-    """Return whether a module is being imported. Libraries then start programs that need no files of the user."""
-    return any(frame.f_code.co_filename.startswith("<frozen importlib") for frame, _ in traceback.walk_stack(None))
+def _is_called_by(modules: tuple[str, ...]) -> bool:
+    return any(frame.f_globals.get("__name__") in modules for frame, _ in traceback.walk_stack(sys._getframe()))
 
 
 def _explain(error: OSError) -> str:
@@ -497,6 +514,18 @@ def _wrap_probe(guard: PathGuard, name: str) -> None:
 
     probe.__module__ = "os"
     _replace_os_function(name, probe)
+
+
+def _wrap_process_start(guard: PathGuard) -> None:
+    """Stage the mirror before `multiprocessing` or joblib spawns a process. They raise no audit event."""
+    module = vars(import_module("_posixsubprocess"))
+    original = module["fork_exec"]
+
+    def fork_exec(*arguments: object) -> object:
+        guard.handle_event("os.exec", ())
+        return original(*arguments)
+
+    module["fork_exec"] = fork_exec
 
 
 def _replace_os_function(name: str, function: Callable[..., object]) -> None:

@@ -6,7 +6,9 @@ import errno
 import hashlib
 import itertools
 import os
+import shutil
 import stat
+import sys
 import tempfile
 import threading
 from collections.abc import Callable, Iterator, Mapping
@@ -99,6 +101,7 @@ class Mirror:
         self, access: WorkspaceAccess, directory: DirectoryAccess, get_credentials: Callable[[], Path]
     ) -> None:
         self.directory, self._access, self._get_credentials = directory, access, get_credentials
+        self.cwd = access.cwd
         parent = _create_trees(access, directory)
         self._base, self._spare = parent / "files", parent / "spare"
         self._lock = threading.RLock()
@@ -109,6 +112,8 @@ class Mirror:
         self._snapshot = Snapshot({}, 0)
         self._copies: dict[bytes, _Copy] = {}
         self._appends: dict[bytes, bool] = {}  # Whether all opens of a file for writing were in append mode.
+        self._overlay: set[bytes] = set()
+        self._bypassed: set[bytes] = set()
         self.is_staged = False
         self.staged_by: int | None = None
         """The thread whose access has made the copy visible, if that is the main thread of a task."""
@@ -153,13 +158,24 @@ class Mirror:
     def find_unstaged(self, path: str) -> Entry | None:
         """Return the entry of the client's `path` or of a parent, if the mirror lacks its contents."""
         name = self._get_name(path)
-        while True:
+        while name not in self._overlay:
             entry = self._snapshot.entries.get(name)
             if entry is not None and entry.kind in (EntryKind.OMITTED, EntryKind.UNLISTED, EntryKind.HIDDEN):
                 return entry if self._is_placeholder(name, entry) else None
             if not name:
                 return None
             name = name.rpartition(b"/")[0]
+        return None
+
+    def record_use(self, path: str, is_write: bool, in_copy: bool) -> bool:
+        """Record a use of the client's `path`. Return False if the task has written it in the other location.
+
+        A node with a mount has each file twice: in the copy, and at its absolute path.
+        """
+        name = self._get_name(path)
+        if is_write and not in_copy:
+            self._bypassed.add(name)
+        return name not in (self._bypassed if in_copy else self._appends)
 
     def record_write(self, path: str, flags: int) -> None:
         """Record that a task is about to open the client's `path` for writing, with the flags of open(2)."""
@@ -183,19 +199,56 @@ class Mirror:
         with self._lock:
             if self.is_staged:  # The copy has been visible since an earlier task started.
                 self._update(is_shared=True)
-            self._tasks.append(threading.get_ident())
+            self._tasks.append(thread := threading.get_ident())
         try:
             try:
                 yield
             except Exception:
-                self._commit()
+                self.commit()
                 raise
-            self._commit()
+            self.commit()
         finally:
             with self._lock:
-                self._tasks.remove(threading.get_ident())
-                if self.is_staged and not self._tasks:
+                self._tasks.remove(thread)
+                if self.is_staged and not self._tasks and not self._has_open_files():
                     self._swap()
+
+    def _has_open_files(self) -> bool:
+        """Return whether later tasks can write to the copy without opening a file, as with a log handler."""
+        with self._transfer("save"):
+            return bool(self._appends) and any(map(self.translate, _list_open_files()))
+
+    @contextmanager
+    def overlay(self, source: Path, cwd: str) -> Iterator[None]:
+        """Add the contents of `source` to the copy of the client's directory `cwd`. Only their changes are saved."""
+        try:
+            with self._lock, self._transfer("add uploads to"):
+                for path in sorted(source.rglob("*")):
+                    local = self._locate_name(name := self._get_name(f"{cwd}/{path.relative_to(source)}"))
+                    if path.is_dir() and local.is_dir():
+                        continue
+                    remove_tree(local)
+                    self._copies = {key: copy for key, copy in self._copies.items() if not key.startswith(name + b"/")}
+                    if path.is_dir():
+                        local.mkdir()
+                    else:
+                        shutil.copy(path, local)
+                    entry = Entry(EntryKind.DIRECTORY if path.is_dir() else EntryKind.FILE)
+                    self._copies[name] = _Copy(entry, _get_version(_lstat(local)), is_exact=False)
+                    self._overlay.add(name)
+            yield
+        finally:
+            self._overlay.clear()
+
+    def enter(self, is_empty: bool = True) -> None:
+        """Make the visible tree the working directory."""
+        cwd = self.locate(self.cwd)
+        cwd.mkdir(parents=True, exist_ok=True)
+        cwd.chmod(0o755)
+        os.chdir(cwd)
+        if is_empty:
+            # Libraries that use files from C then fail, instead of finding none. On macOS, getcwd(3) would fail too.
+            cwd.chmod(0 if sys.platform == "linux" else 0o555)
 
     def stage(self, is_job: bool = False) -> None:
         """Update the copy and make it visible, unless it is. Call this in `run_task`.
@@ -203,8 +256,8 @@ class Mirror:
         The task of a named job (`is_job`) exchanges its files with the scheduler, so the client may be away.
         """
         with self._lock:
+            self._is_job = is_job or (self._is_job and self.is_staged)
             if not self.is_staged:
-                self._is_job = is_job
                 # Other threads must not see the copy before it is complete.
                 self._update(is_shared=False)
                 self._swap()
@@ -222,8 +275,7 @@ class Mirror:
             self._spare.rename(self._base)
             temporary.rename(self._spare)
             if was_inside:
-                self.locate(self._access.cwd).mkdir(parents=True, exist_ok=True)
-                os.chdir(self.locate(self._access.cwd))
+                self.enter(is_empty=was_staged)
             self.is_staged = not was_staged
 
     @contextmanager
@@ -296,11 +348,14 @@ class Mirror:
         else:
             self._copies = {name: copy for name, copy in self._copies.items() if name in local}
             self._appends.clear()
+            self._bypassed.clear()
         for name, version in reversed(local.items()):
             copy, entry = self._copies.get(name), wanted.get(name)
             is_changed = copy is None or copy.version != version
             is_current = copy is not None and not is_changed and copy.is_exact and copy.entry == entry
-            if is_current or (is_shared and (is_changed or str(self._locate_name(name)) in unfinished())):
+            if is_current or (
+                is_shared and (is_changed or name in self._overlay or str(self._locate_name(name)) in unfinished())
+            ):
                 outdated.pop(name, None)
             elif entry is None or (entry.kind in _DIRECTORIES) != stat.S_ISDIR(version.mode):
                 path = self._locate_name(name)
@@ -333,7 +388,7 @@ class Mirror:
         contents = hashlib.sha256()
         if entry.kind is EntryKind.LINK:
             path.symlink_to(os.fsdecode(entry.target))
-        elif entry.kind is EntryKind.OMITTED and self.directory.mode is AccessMode.MOUNT:
+        elif entry.target and self.directory.mode is not AccessMode.NONE:  # A link to another shared directory.
             path.symlink_to(f"{self.directory.path}/{os.fsdecode(name)}")
         else:
             with path.open("wb") as file:
@@ -347,7 +402,8 @@ class Mirror:
 
     # From the node to the client
 
-    def _commit(self) -> None:
+    def commit(self) -> None:
+        """Send the changes so far, if the copy is visible."""
         with self._lock:
             if self.is_staged:
                 self._save_changes()

@@ -27,6 +27,7 @@ from computemesh.kernel.checkpoint.frame_state import (
     load_parts,
 )
 from computemesh.runtime.checkpoints import Buffer, CheckpointBackend
+from computemesh.runtime.workspace import save_staged_files
 
 T = TypeVar("T")
 
@@ -344,6 +345,7 @@ class LoopTracker:
 
     def _save_checkpoint(self, contents: CheckpointContents, start: float) -> None:
         self._loaded = None
+        save_staged_files()
         self._backend.save(dump_parts(contents))
         self._saved_at = self._clock()
         self._cost = self._saved_at - start

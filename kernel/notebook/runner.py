@@ -25,6 +25,7 @@ from computemesh.kernel.remote.context import InterruptScope, in_own_process, no
 from computemesh.kernel.remote.directory import attach_workspace
 from computemesh.runtime.cluster import CREDENTIALS_VARIABLE, allow_descendants_to_secede
 from computemesh.runtime.output import current_emitter
+from computemesh.runtime.workspace import save_staged_files
 
 if TYPE_CHECKING:
     from nbformat import NotebookNode
@@ -122,6 +123,7 @@ class _ReportingClient(NotebookClient):
         if not self._states.is_due(time.monotonic()):
             return
         start = time.monotonic()
+        save_staged_files()
         file = self._states.next_file()
         reply = self._call_in_kernel(f"save({str(file)!r}, {self._directory!r}, {self._job.max_state_size})")
         self.report(kind="state", cell=index + 1, file=str(file), **reply)

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, SupportsIndex
 
 from computemesh.kernel.remote.directory import attach_workspace
-from computemesh.runtime.workspace import stage_for_job
+from computemesh.runtime.workspace import save_staged_files, use_mirror
 
 if TYPE_CHECKING:
     from IPython.core.interactiveshell import InteractiveShell
@@ -152,14 +152,15 @@ def in_working_directory(files: RunFiles | None) -> Iterator[None]:
     else:
         with _shared_directory.use(files):
             yield
+            save_staged_files()  # Other tasks can keep using the directory.
 
 
 @contextmanager
 def in_job_directory(is_job: bool) -> Iterator[None]:
     """Run a task of a named job in its copy of the workspace. Threads cannot have their own working directory."""
     with ExitStack() as stack:
-        if is_job and in_own_process() and (directory := stack.enter_context(stage_for_job())) is not None:
-            stack.enter_context(chdir(directory))
+        if is_job and in_own_process() and (mirror := stack.enter_context(use_mirror(is_job))) is not None:
+            stack.enter_context(chdir(mirror.locate(mirror.cwd)))
         yield
 
 

@@ -125,7 +125,7 @@ class Stager:
             return Entry(EntryKind.DIRECTORY)
         if stat.S_ISLNK(status.st_mode):
             if not is_inside(target := os.path.realpath(child.path), (export.path,)):
-                return Entry(EntryKind.OMITTED)
+                return Entry(EntryKind.OMITTED, target=b"/")
             return Entry(EntryKind.LINK, target=os.fsencode(os.path.relpath(target, Path(child.path).parent)))
         mode = status.st_mode & (0o777 if self._files.may_change(export, child.path) else 0o555)
         return Entry(EntryKind.FILE, mode, status.st_size, status.st_mtime_ns)

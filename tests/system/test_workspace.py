@@ -25,6 +25,17 @@ import dask, dask.array as da, numpy as np, zarr, computemesh as mesh
 from dask.distributed import Client, Event, get_client
 """
 
+OPEN_LOG = """
+def log(line):
+    import logging
+    if not (logger := logging.getLogger("open")).handlers:
+        logger.addHandler(logging.FileHandler("open.log"))
+    logger.warning(line)
+def close_log():
+    import logging
+    logging.getLogger("open").handlers.pop().close()
+"""
+
 
 @pytest.fixture(scope="module")
 def harness(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MeshHarness]:
@@ -142,6 +153,9 @@ class TestAnyAccess:
         kernel.run(f"%%mesh --file ../../private/uploaded.txt\n{cell}")
         assert (project / "notebooks/both.txt").read_text() == "upload"
         assert not (project / "notebooks/uploaded.txt").exists()
+        (project / "table.csv").touch()
+        kernel.run("%%mesh --file ../../private/uploaded.txt\nnames = next(os.walk('..'))[2]")
+        assert "table.csv" in kernel.value("names")
         cell = "os.replace('shared.txt', 'renamed.txt'); os.replace('both.txt', 'shared.txt')"
         kernel.run(f"%%mesh --file ../../private/uploaded.txt\n{cell}")
         assert [(project / "notebooks" / name).read_text() for name in ("renamed.txt", "shared.txt")] == [
@@ -215,6 +229,42 @@ class TestMount:
         assert "TaskDiedError" in kernel.execute("mesh.submit(crash, executor='process').result()").error
         wait_for(lambda: not list(project.glob("notebooks/.computemesh-*")), "the removal of the partial file")
         assert (project / "notebooks/kept.txt").read_text() == "complete"
+
+    def test_killed_shell_keeps_file(self, kernel, project):
+        (project / "notebooks/shell.txt").write_text("complete")
+        kernel.run("mesh.submit(os.system, '{ /bin/echo 1; /bin/echo 2; kill -9 $$; } > shell.txt').result()")
+        wait_for(lambda: not list(project.glob("notebooks/.computemesh-*")), "the removal of the partial file")
+        assert (project / "notebooks/shell.txt").read_text() == "complete"
+        kernel.run("mesh.submit(os.system, '{ /bin/echo 1; /bin/echo 2; } > shell.txt').result()")
+        assert (project / "notebooks/shell.txt").read_text() == "1\n2\n"
+
+    def test_nested_zarr_array(self, kernel):
+        kernel.run("def write(): zarr.open_group('group.zarr').create_array('a/b', data=np.arange(4))")
+        assert kernel.value("mesh.submit(write).result(); int(zarr.load('group.zarr', path='a/b').sum())") == 6
+
+    def test_open_log_is_written(self, kernel, project):
+        kernel.run(OPEN_LOG + "client.submit(log, 'mounted').result()")
+        wait_for(lambda: (project / "notebooks/open.log").read_text() == "mounted\n", "the log line")
+
+    def test_job_refuses_mixed_paths(self, kernel):
+        kernel.run("def mix(first, second): first.write_text('new'); return second.read_text()")
+        for paths in ("Path('mix').resolve(), Path('mix')", "Path('mix'), Path('mix').resolve()"):
+            assert "two files" in kernel.execute(f"mesh.submit(mix, {paths}, job='mix').result()").error
+        kernel.run("mesh.job('mix').forget()")
+
+    def test_checkpoint_saves_job_files(self, kernel, project):
+        kernel.run(
+            """
+            def write():
+                for _ in mesh.resume(range(10**6), every="1 ms"):
+                    Path("progress").touch()
+                    if Event("saved").is_set():
+                        break
+            future = mesh.submit(write, job="parts", checkpoint=True)
+            """
+        )
+        wait_for((project / "notebooks/progress").exists, "the file of the running task")
+        kernel.run("Event('saved').set(); future.result(); mesh.job('parts').forget()")
 
     def test_cache_is_never_stale(self, kernel, project):
         kernel.run(
@@ -418,6 +468,22 @@ class TestStaging:
         )
         assert kernel.value(f"{run}(lambda: int(zarr.load('in.zarr').sum()))") == 5050
         assert kernel.value(f"{run}(extend); Path('both.txt').read_text()") == "client node"
+
+    def test_open_log_is_saved(self, kernel, project):
+        kernel.run(OPEN_LOG + "in_thread(lambda: log('1')), in_thread(lambda: log('2'))")
+        assert (project / "notebooks/open.log").read_text() == "1\n2\n"
+        kernel.run("in_thread(close_log)")
+
+    @pytest.mark.parametrize(
+        "probe",
+        [
+            "os.path.exists('../model.py')",
+            "pyarrow.fs.LocalFileSystem().get_file_info('../model.py').is_file",
+            "multiprocessing.get_context('spawn').Pool(1).apply(os.path.exists, ['../model.py'])",
+        ],
+    )
+    def test_project_is_never_empty(self, kernel, probe):
+        assert kernel.value(f"import multiprocessing; in_process(lambda: {probe})") is True
 
     def test_cell_changes_files(self, kernel, project):
         for name in ("moved", "removed"):
