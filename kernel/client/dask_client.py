@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import threading
 import time
 import warnings
 from collections.abc import Callable, Collection
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from distributed import Client
@@ -34,6 +36,10 @@ STOP_POLL_INTERVAL = 1.0
 """Seconds between checks whether the cluster of a disconnected client was stopped."""
 
 
+def _call_in_new_context(handler: Callable[[Any], object], event: object) -> object:
+    return contextvars.Context().run(handler, event)
+
+
 class MeshClient(Client):
     """A Dask client that labels jobs, pickles local modules by value and records when it was disconnected.
 
@@ -54,6 +60,15 @@ class MeshClient(Client):
         super().__init__(*args, **kwargs)  # type: ignore[no-untyped-call]
         # The first connection should fail fast, but a restarting scheduler needs more time.
         dask_compat.set_reconnect_timeout(self, RECONNECT_TIMEOUT)
+
+    def subscribe_topic(self, topic: str, handler: Callable[[Any], object]) -> None:
+        """Subscribe to a topic. Printed events and warnings appear under the current cell.
+
+        With the context of the client's event loop, they would appear under the cell that has created the client.
+        """
+        if topic in ("print", "warn"):
+            handler = partial(_call_in_new_context, handler)
+        super().subscribe_topic(topic, handler)  # type: ignore[no-untyped-call]
 
     @property
     def dashboard_link(self) -> str | None:
