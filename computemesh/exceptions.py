@@ -93,6 +93,10 @@ class WorkspaceError(ComputeMeshError):
     This is not an `OSError`, because some libraries treat those as a missing file and continue with wrong data.
     """
 
+    def _render_traceback_(self) -> list[str]:
+        """Make IPython omit the traceback, which leads through the internals of libraries."""
+        return [f"{type(self).__name__}: {self}"]
+
 
 class TaskInterruptedError(ComputeMeshError):
     """A cell or task was interrupted, was cancelled or timed out."""

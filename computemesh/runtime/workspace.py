@@ -39,10 +39,12 @@ from computemesh.workspace.mirror import MIRROR_SUFFIX, Mirror
 
 T = TypeVar("T")
 SYSTEM_TREES = (
-    "/proc", "/sys", "/dev", "/etc", "/run", "/usr", "/bin", "/sbin", "/lib", "/lib64", "/nix", "/snap", "/var/lib",
-    "/var/cache", "/var/run", "/System", "/Library", "/Applications",
+    "/proc", "/sys", "/dev", "/etc", "/run", "/usr", "/bin", "/sbin", "/lib", "/lib64", "/nix", "/snap", "/var/run",
+    "/var/cache", "/var/lib/dbus", "/var/lib/dpkg", "/var/lib/rpm", "/System", "/Library", "/Applications",
 )  # fmt: skip
-"""Paths in these trees refer to the node."""
+"""Paths in these trees refer to the node, except for those in `DATA_TREES`."""
+SHARED_MEMORY = "/dev/shm"  # noqa: S108
+DATA_TREES = (SHARED_MEMORY, "/run/media", "/run/mount", "/System/Volumes")
 CODE_SUFFIXES = (".py", ".pyc", ".pyx", ".pxd", ".pxi", ">")
 """Tracebacks look for the client's source files, and for names such as ``<string>``."""
 SHARED_TMP = "/tmp"  # noqa: S108
@@ -50,6 +52,7 @@ PLACEHOLDER_NAME = ".no-workspace"
 """Ends the name of the empty, read-only working directory of tasks that cannot use the client's."""
 UNAVAILABLE_TEXT = "cannot mount the workspace"
 """Part of the errors that another node may not have."""
+_SYSTEM_PREFIXES, _DATA_PREFIXES = (tuple(f"{path}/" for path in trees) for trees in (SYSTEM_TREES, DATA_TREES))
 _WRITE_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_CREAT
 _CLIENT_ERRORS = (errno.ENOTCONN, errno.ETIMEDOUT, errno.EACCES)
 _EXCLUDED = (
@@ -233,7 +236,7 @@ def locate_directory(path: str = "") -> Path | None:
 def _list_node_directories() -> tuple[str, ...]:
     paths = [sys.prefix, sys.base_prefix, tempfile.gettempdir(), os.environ.get("HOME", "")]
     paths += [os.environ.get(CREDENTIALS_VARIABLE, ""), *os.environ.get("PATH", "").split(os.pathsep)]
-    return (*SYSTEM_TREES, *(os.path.normpath(path) for path in paths if path.startswith("/") and path != "/"))
+    return tuple(os.path.normpath(path) for path in paths if path.startswith("/") and path != "/")
 
 
 def _exists_on_client(path: str) -> bool:
@@ -346,11 +349,11 @@ class PathGuard:
                     raise self._fail(path, _MIXED)
             if directory.mode is AccessMode.DIRECT:
                 self._check_direct(path, use, directory.writable)
-            elif use is Use.LIST:
+            elif use is Use.LIST or (mirror is not None and mirror.in_task):  # A job's client is often away.
                 with suppress(OSError):
                     os.stat(path)  # noqa: PTH116 - the wrapper raises the errors that `glob.glob` would ignore
             return
-        if not path or f"{path}/".startswith(self._node_prefixes) or _is_incidental(path, use):
+        if not path or self._belongs_to_node(path) or _is_incidental(path, use):
             return
         # The module search path changes with each task, and can name directories that this process lacks.
         if directory is None and is_inside(path, (entry for entry in map(str, sys.path) if entry.strip("/"))):
@@ -358,7 +361,7 @@ class PathGuard:
         try:
             conflict = self._refers_to_client(path, use, in_workspace=directory is not None)
         except OSError as error:
-            if is_inside(path, (SHARED_TMP,)) and use is Use.WRITE:
+            if is_inside(path, (SHARED_TMP, SHARED_MEMORY)) and use is Use.WRITE:
                 return  # Scratch files must not depend on the client.
             raise self._fail(path, _explain(error)) from None
         if conflict and directory is not None:
@@ -366,6 +369,12 @@ class PathGuard:
             raise self._fail(path, f"it {UNAVAILABLE_TEXT}, because {directory.reason}. {remedy}")
         if conflict:
             raise self._fail(path, _OUTSIDE)
+
+    def _belongs_to_node(self, path: str) -> bool:
+        path = f"{path}/"
+        return path.startswith(self._node_prefixes) or (
+            path.startswith(_SYSTEM_PREFIXES) and not path.startswith(_DATA_PREFIXES)
+        )
 
     def _release_placeholder(self, local: str, remove: bool) -> None:
         mirror = self.mirror
@@ -424,7 +433,7 @@ class PathGuard:
         if _exists_on_node(path):
             # The node has the parents of the workspace, but not their other entries.
             return use is Use.LIST and self._leads_to_workspace(path)
-        for scratch in (SHARED_TMP, *self._access.scratch):
+        for scratch in (SHARED_TMP, SHARED_MEMORY, *self._access.scratch):
             if path.startswith(f"{scratch}/"):
                 entry = f"{scratch}/{path[len(scratch) + 1 :].partition('/')[0]}"
                 if _exists_on_node(entry) and not self._leads_to_workspace(entry):

@@ -29,7 +29,10 @@ POLL_INTERVAL = 0.2
 """Seconds between checks whether a waiting request was interrupted, and between connection attempts."""
 MAX_IDLE_CONNECTIONS = 8
 _EXPLANATIONS = {
-    errno.ENOTCONN: "the notebook that shared the workspace has disconnected. Keep it connected, or use a named job",
+    errno.ENOTCONN: (
+        "the notebook that shared the workspace has disconnected. Keep it connected, or use relative paths in "
+        "a named job"
+    ),
     errno.ETIMEDOUT: "the notebook that shares the workspace stayed unreachable. Reconnect it and run the task again",
     errno.EDQUOT: (
         "the staged files exceed the scheduler's storage. Reconnect the notebook to receive the outputs of named jobs, "

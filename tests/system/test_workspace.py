@@ -6,6 +6,7 @@ import os
 import signal
 import subprocess
 import sys
+import tempfile
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -115,6 +116,16 @@ class TestAnyAccess:
     def test_outside_path_fails(self, kernel, project, expression):
         (project.parent / "private/notes.txt").write_text("x")
         assert "it is outside the workspace" in kernel.execute(expression).error
+
+    def test_shared_memory_is_checked(self, kernel):
+        with tempfile.TemporaryDirectory(dir="/dev/shm") as directory:
+            kernel.run(f"zarr.save({directory!r}, np.ones(4))")
+            result = kernel.execute(f"da.from_zarr({directory!r}).sum().compute()")
+        assert "outside the workspace" in result.error
+        assert result.traceback == result.error
+
+    def test_notice_appears_in_current_cell(self, kernel):
+        assert "hello" in kernel.run("import distributed; client.submit(distributed.print, 'hello').result()").text
 
     def test_link_to_outside_fails(self, kernel, project):
         kernel.run("zarr.save('../../private/linked.zarr', np.ones(4)); os.symlink('../../private', 'linked')")
