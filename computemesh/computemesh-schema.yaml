@@ -462,7 +462,9 @@ properties:
             type: boolean
           staging-limit:
             description: Total size of the files that are copied for named jobs and for nodes that cannot mount the workspace. Smaller files come first.
-            type: [string, integer]
+            type: [string, number]
+            format: bytes
+            minimum: 0
       checkpoints:
         description: >-
           Storage of checkpoints (`mesh.checkpoint`, `mesh.resume`) and process snapshots, read on each node.
