@@ -290,7 +290,7 @@ class PathGuard:
         """Check the path of an audit event."""
         if self.mirror is not None and (event in _NAMESPACE_EVENTS or event == "open"):
             self.stage_for(arguments[0])
-            if event == "os.remove" and not self.mirror.is_transferring:
+            if event == "os.remove" and arguments[1] == -1 and not self.mirror.is_transferring:
                 self._release_placeholder(self.resolve(arguments[0]), remove=False)
         elif self.mirror is not None and event in _PROCESS_EVENTS and not _is_called_by(_IMPORT_SYSTEM):
             # The programs that a library starts during its import need no files of the user.

@@ -41,6 +41,7 @@ from computemesh.workspace.connection import WorkspaceClient, explain_error
 MIRROR_SUFFIX = ".staged-workspace"
 """Ends the name of a mirror's directory. Its subdirectory ``files`` repeats the client's absolute paths."""
 _lstat = os.lstat  # The path guard replaces this function.
+_SAVED_TYPES = (stat.S_IFREG, stat.S_IFDIR)
 _DIRECTORIES = (EntryKind.DIRECTORY, EntryKind.UNLISTED)
 
 
@@ -112,6 +113,7 @@ class Mirror:
         self._snapshot = Snapshot({}, 0)
         self._copies: dict[bytes, _Copy] = {}
         self._appends: dict[bytes, bool] = {}  # Whether all opens of a file for writing were in append mode.
+        self._left_open: set[bytes] = set()  # The files that finished tasks have left open, such as logs.
         self._overlay: set[bytes] = set()
         self._bypassed: set[bytes] = set()
         self.is_staged = False
@@ -189,7 +191,7 @@ class Mirror:
             copy = self._copies.get(name)
             is_omitted = copy is not None and copy.entry.kind is EntryKind.OMITTED and copy.entry.mode & stat.S_IWUSR
             if copy is not None and is_omitted and self._is_placeholder(name, copy.entry):
-                self._copies[name] = _Copy(copy.entry, _Version(0), is_exact=False)
+                self._copies[name] = _Copy(copy.entry, copy.version._replace(mode=0), is_exact=False)
                 if remove:
                     self._locate_name(name).unlink()
 
@@ -210,13 +212,16 @@ class Mirror:
         finally:
             with self._lock:
                 self._tasks.remove(thread)
-                if self.is_staged and not self._tasks and not self._has_open_files():
-                    self._swap()
+                if not self._tasks:
+                    self._find_open_files()
+                    if self.is_staged:
+                        self._swap()
 
-    def _has_open_files(self) -> bool:
-        """Return whether later tasks can write to the copy without opening a file, as with a log handler."""
-        with self._transfer("save"):
-            return bool(self._appends) and any(map(self.translate, _list_open_files()))
+    def _find_open_files(self) -> None:
+        if candidates := self._appends.keys() if self.is_staged else self._left_open:
+            with self._transfer("save"):
+                paths = _list_open_files()
+                self._left_open = {name for name in candidates if str(self._locate_name(name)) in paths}
 
     @contextmanager
     def overlay(self, source: Path, cwd: str) -> Iterator[None]:
@@ -347,14 +352,16 @@ class Mirror:
             outdated = {name: entry for name, entry in wanted.items() if name in local or name not in self._copies}
         else:
             self._copies = {name: copy for name, copy in self._copies.items() if name in local}
-            self._appends.clear()
+            self._appends = {name: append for name, append in self._appends.items() if name in self._left_open}
             self._bypassed.clear()
         for name, version in reversed(local.items()):
             copy, entry = self._copies.get(name), wanted.get(name)
             is_changed = copy is None or copy.version != version
             is_current = copy is not None and not is_changed and copy.is_exact and copy.entry == entry
-            if is_current or (
-                is_shared and (is_changed or name in self._overlay or str(self._locate_name(name)) in unfinished())
+            if (
+                is_current
+                or name in self._left_open
+                or (is_shared and (is_changed or name in self._overlay or str(self._locate_name(name)) in unfinished()))
             ):
                 outdated.pop(name, None)
             elif entry is None or (entry.kind in _DIRECTORIES) != stat.S_ISDIR(version.mode):
@@ -403,9 +410,12 @@ class Mirror:
     # From the node to the client
 
     def commit(self) -> None:
-        """Send the changes so far, if the copy is visible."""
+        """Send the changes so far."""
         with self._lock:
             if self.is_staged:
+                self._save_changes()
+            elif self._left_open:
+                self._is_job = True  # A task that only logs must not depend on the client.
                 self._save_changes()
 
     def _save_changes(self) -> None:
@@ -423,33 +433,43 @@ class Mirror:
                     for name, version in changed.items()
                     if self._appends.get(name) or str(self._locate_name(name)) not in unfinished
                 }
+            removed = self._copies.keys() - local.keys()
+            if not self.is_staged:  # Any other change remains from an interrupted task.
+                changed, removed = {name: changed[name] for name in changed.keys() & self._left_open}, set()
             self._check_changes(changed)
-            copies: dict[bytes, _Copy] = {}
-            changes = [FileChange(name, None, self._copies[name].entry) for name in self._copies.keys() - local.keys()]
-            self._store.upload(self._read_changes(changed, changes, copies))
-            if not changes:
-                return
-            result = self._send(order_changes(changes))
-            for change in changes:
-                self._copies.pop(change.path, None)
-            for name, copy in copies.items():
-                self._copies[name] = copy._replace(is_exact=False) if name in result.rejected else copy
-            for name, reason in result.rejected.items():
-                raise self._fail_save(name, reason)
+            special = [name for name, version in changed.items() if stat.S_IFMT(version.mode) not in _SAVED_TYPES]
+            if special:  # One of them can be a moved link, which must then keep its previous name.
+                changed, removed = {name: version for name, version in changed.items() if name not in special}, set()
+            self._save(changed, removed)
+            if special:
+                raise self._fail_save(special[0], "tasks can create only files and directories")
+
+    def _save(self, changed: Mapping[bytes, _Version], removed: set[bytes]) -> None:
+        copies: dict[bytes, _Copy] = {}
+        changes = [FileChange(name, None, self._copies[name].entry) for name in removed]
+        self._store.upload(self._read_changes(changed, changes, copies))
+        if not changes:
+            return
+        result = self._send(order_changes(changes))
+        for change in changes:
+            self._copies.pop(change.path, None)
+        for name, copy in copies.items():
+            self._copies[name] = copy._replace(is_exact=False) if name in result.rejected else copy
+        for name, reason in result.rejected.items():
+            raise self._fail_save(name, reason)
 
     def _check_changes(self, changed: Mapping[bytes, _Version]) -> None:
-        """Refuse all changes if one of them would replace a file of the client with a placeholder or a link."""
+        """Refuse all changes if one of them would replace a file of the client with a placeholder."""
         placeholders = {
-            copy.version.inode: (name, copy.version.mtime)
+            copy.version.inode: (name, copy)
             for name, copy in self._copies.items()
-            if copy.entry.kind is EntryKind.OMITTED and copy.is_exact
+            if copy.entry.kind is EntryKind.OMITTED
         }
         for name, version in changed.items():
-            original, mtime = placeholders.get(version.inode, (b"", 0))
-            if original and (original == name or mtime == version.mtime):
+            original, copy = placeholders.get(version.inode, (b"", None))
+            # A new file can reuse the inode of a released placeholder, but has another timestamp.
+            if copy is not None and ((original == name and copy.is_exact) or copy.version.mtime == version.mtime):
                 raise self._fail_save(original, "the task has changed or moved it, but had no copy of its contents")
-            if not stat.S_ISREG(version.mode) and not stat.S_ISDIR(version.mode):
-                raise self._fail_save(name, "tasks can create only files and directories")
 
     def _fail_save(self, name: bytes, reason: str) -> WorkspaceError:
         path = f"{self.directory.path}/{os.fsdecode(name)}"

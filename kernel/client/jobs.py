@@ -232,7 +232,7 @@ class Job:
         >>> mesh.job("nightly").forget()  # doctest: +SKIP
         """
         if self.expires_at is not None and (notice := job_files.receive_outputs(self._client, self.id)):
-            raise WorkspaceError(f"Cannot forget job {self.id!r}. {notice} To discard them, cancel the job.")
+            raise WorkspaceError(f"Cannot forget job {self.id!r}. {notice}")
         self._unpublish()
         self._futures = None
         _local_jobs.pop(self.id, None)

@@ -187,7 +187,10 @@ class FileServer:
             for index, export in enumerate(self._exports):
                 if is_inside(path, (export.path,)):
                     if (version := _get_ignore_version(export)) != self._ignore_files[index]:
-                        self._exports[index] = export.reload()
+                        try:
+                            self._exports[index] = export.reload()
+                        except (OSError, ValueError):  # Nothing is visible until the user corrects the file.
+                            _fail(errno.EACCES)
                         self._ignore_files[index] = version
                     return self._exports[index]
         _fail(errno.EACCES)
@@ -303,8 +306,11 @@ class FileServer:
 
     def _rename(self, path: str, target: str) -> None:
         self._check_writable(path)
-        is_directory = stat.S_ISDIR(os.lstat(path).st_mode)
+        status = os.lstat(path)
+        is_directory = stat.S_ISDIR(status.st_mode)
         self._check_writable(target, is_directory)
+        if not is_directory and status.st_nlink > 1 and self.find_export(target).is_protected(target):
+            _fail(errno.EPERM)  # See `_link`.
         # Under its new name, a directory could expose hidden files or make room for a different source file.
         for parent, directories, files in os.walk(path, onerror=_raise) if is_directory else ():
             for name in (*directories, *files):

@@ -56,11 +56,8 @@ class ExportRules:
         )
 
     def reload(self) -> ExportRules:
-        """Return the rules with the current contents of `IGNORE_FILE`. An invalid file hides everything."""
-        try:
-            return replace(self, patterns=read_patterns(Path(self.path), self.configured))
-        except (OSError, ValueError):
-            return replace(self, patterns=("*",))
+        """Return the rules with the current contents of `IGNORE_FILE`. Raise `OSError` or `ValueError` if it is bad."""
+        return replace(self, patterns=read_patterns(Path(self.path), self.configured))
 
     def is_protected(self, path: str) -> bool:
         """Return whether `path` must not be changed if it exists."""
@@ -83,8 +80,17 @@ def read_patterns(directory: Path, configured: Iterable[str]) -> tuple[str, ...]
 
 
 def read_inherited_patterns(directory: Path) -> tuple[tuple[str, tuple[str, ...]], ...]:
-    """Return `ExportRules.inherited`. Without these, a task could reveal hidden files by creating a nested project."""
-    return tuple((str(parent), patterns) for parent in directory.parents if (patterns := _read_ignore_file(parent)))
+    """Return `ExportRules.inherited`. Without these, a task could reveal hidden files by creating a nested project.
+
+    Raise `ValueError` if they hide `directory` itself.
+    """
+    inherited = tuple(
+        (str(parent), patterns) for parent in directory.parents if (patterns := _read_ignore_file(parent))
+    )
+    for parent, patterns in inherited:
+        if _compile(patterns).match_file(_fold(f"{directory.relative_to(parent)}/")):
+            raise ValueError(f"{Path(parent, IGNORE_FILE)} hides the whole directory")
+    return inherited
 
 
 def _read_ignore_file(directory: Path) -> tuple[str, ...]:

@@ -322,8 +322,12 @@ class WorkspaceFileSystem:
         file, caller = self._files[info.fh], self._get_caller()
         if file.partial:
             file.is_complete = not callers.was_killed(caller)
+            if not file.is_complete:
+                return
             # A shell closes a copy of the descriptor before it writes, and so does each program that it starts.
-            if not file.is_complete or any(callers.is_writing(thread, file.path) for thread in {caller, file.opener}):
+            is_only = len(self._find_open(file.path)) == 1
+            if is_only and any(callers.is_writing(thread, file.path) for thread in {caller, file.opener}):
+                file.flush()
                 return
         file.publish()
 

@@ -159,7 +159,7 @@ class OpenFile:
 
     def close(self) -> None:
         """Remove an incomplete partial file, or send the remaining data of a file that is changed in place."""
-        if self.is_complete:  # Its process has had another descriptor for the same path.
+        if self.is_complete:  # Two processes have closed it at the same time.
             with suppress(OSError):
                 self.publish()
         with self._lock, suppress(OSError):

@@ -71,11 +71,14 @@ def test_hard_links(node, root):
     assert not node.send(messages.Link, "data/a.csv", node.path("data/b.csv")).error
     for source, target in ((".env", "copy"), ("src/model.py", "copy"), ("data/a.csv", "new.py"), ("alias", "copy")):
         assert node.send(messages.Link, source, node.path(target)).error in ("EACCES", "EPERM")
+    assert node.send(messages.Rename, "data/b.csv", node.path("new.py")).error == "EPERM"
 
 
 def test_ignore_file_is_reloaded(node, root):
     (root / ".meshignore").write_text("a.csv\n")
     assert node.send(messages.Stat, "data/a.csv").error == "EACCES"
+    (root / ".meshignore").write_bytes(b"\xff")
+    assert node.send(messages.ListDirectory, "").error == "EACCES"
 
 
 def test_nested_project_inherits_exclusions(root, monkeypatch):
@@ -83,6 +86,9 @@ def test_nested_project_inherits_exclusions(root, monkeypatch):
     monkeypatch.chdir(root / "keys")
     with dask.config.set({"computemesh.workspace.enabled": True}):
         (export,) = select_workspace().exports
+        (root / ".meshignore").write_text("keys/\n")
+        with pytest.raises(ConfigurationError, match="hides the whole directory"):
+            select_workspace()
     assert (export.path, export.is_excluded(str(root / "keys/id"), False)) == (str(root / "keys"), True)
 
 

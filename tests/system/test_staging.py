@@ -8,7 +8,7 @@ import os
 import tempfile
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import msgspec
@@ -346,3 +346,35 @@ def test_oversized_commit_is_refused(cluster):
     (digest,) = cluster.store.upload([bytes(BLOCK_SIZE)])
     commit = messages.Commit(os.fsencode(cluster.root), (digest,) * 30_000)
     assert cluster.stager.handle(messages.Request(b"1", commit)).error == "E2BIG"
+
+
+def test_open_log_leaves_no_other_state(cluster):
+    write_tree(cluster.root, {"input": b"old"})
+    node = cluster.add_node()
+    with ExitStack() as stack:
+        with cluster.run(node, is_job=True) as copy:
+            node.record_write(f"{cluster.root}/log", os.O_WRONLY | os.O_APPEND)
+            log = stack.enter_context((copy / "log").open("ab", buffering=0))
+        write_tree(cluster.root, {"input": b"new"})
+        with cluster.run(node):
+            log.write((copy / "input").read_bytes())
+        cluster.connected = False
+        with node.run_task():
+            log.write(b" line")
+    cluster.reconnect()
+    assert (cluster.root / "log").read_bytes() == b"new line"
+
+
+def test_link_spares_other_outputs(cluster):
+    with pytest.raises(WorkspaceError, match="latest"), cluster.run() as copy:  # noqa: PT012
+        write_tree(copy, {"model": b"1"})
+        (copy / "latest").symlink_to("model")
+    assert read_tree(cluster.root) == {"model": b"1"}
+
+
+def test_released_placeholder_is_never_saved(cluster):
+    write_tree(cluster.root, {"large": bytes(LIMIT + 1)})
+    node = cluster.add_node()
+    with pytest.raises(WorkspaceError, match="no copy of its contents"), cluster.run(node):
+        node.release_placeholder(f"{cluster.root}/large", remove=False)
+    assert read_tree(cluster.root) == {"large": bytes(LIMIT + 1)}
