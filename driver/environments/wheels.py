@@ -82,6 +82,7 @@ class WheelStore:
 
     def _get_store(self, user: str) -> ContentStore:
         if user not in self._stores:
+            self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
             directory = self._directory / hashlib.sha256(user.encode()).hexdigest()[:32]
             get_limit = partial(config.get_bytes, "environments.upload-limit")
             self._stores[user] = ContentStore(directory, get_limit, partial(self._in_use, user))
