@@ -88,6 +88,8 @@ def test_quickstart_uses_all_nodes(shared_cluster: MeshHarness):
 
 def test_completion_before_first_cell(shared_cluster: MeshHarness, monkeypatch):
     monkeypatch.setenv(HOME_VARIABLE, str(shared_cluster.home))
+    # An earlier test in this process may have left its connection.
+    monkeypatch.setattr("computemesh.kernel.client.connection._current", None)
     assert fetch_mesh_names().nodes == ("desk", "rack")
 
 
