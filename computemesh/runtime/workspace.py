@@ -61,7 +61,8 @@ _EXCLUDED = (
 )
 _UNSTAGED = (
     "the path was not copied for this task, because the workspace exceeds computemesh.workspace.staging-limit or has "
-    "too many files. Raise the limit, list unused files in .meshignore, or use its absolute path on a mounting node"
+    "too many files. Raise the limit, list unused files in .meshignore, or use its absolute path on a node that can "
+    "mount the workspace"
 )
 _MIXED = "this staged task has used both its relative and its absolute path, which are two files. Use only one of them"
 _IMPORT_SYSTEM = ("importlib._bootstrap", "_frozen_importlib")
@@ -148,9 +149,12 @@ def enter_workspace(is_worker: bool = False) -> None:
 
 def find_unmounted_directory() -> DirectoryAccess | None:
     """Return the shared directory that contains the working directory, if this node can only stage it."""
-    access = get_access()
-    directory = None if access is None or os.name != "posix" else access.find(access.cwd)
+    directory = _find_stageable_directory(get_access())
     return directory if directory is not None and directory.mode is AccessMode.NONE else None
+
+
+def _find_stageable_directory(access: WorkspaceAccess | None) -> DirectoryAccess | None:
+    return None if access is None or os.name != "posix" else access.find(access.cwd)
 
 
 def _get_mirror(guard: PathGuard, access: WorkspaceAccess, directory: DirectoryAccess) -> Mirror:
@@ -203,7 +207,7 @@ def use_mirror(is_job: bool = False) -> Iterator[Mirror | None]:
     if a job can use it directly.
     """
     access = get_access()
-    directory = None if access is None or os.name != "posix" else access.find(access.cwd)
+    directory = _find_stageable_directory(access)
     if _guard is None or access is None or directory is None or (is_job and directory.mode is AccessMode.DIRECT):
         yield None
         return

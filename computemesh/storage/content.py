@@ -16,6 +16,11 @@ MIN_CHARGED_SIZE = 2**16
 """Bytes that a smaller object counts for, so that the size limit also limits the number of files."""
 
 
+def hash_content(content: bytes | bytearray | memoryview) -> str:
+    """Return the SHA-256 digest in hexadecimal."""
+    return hashlib.sha256(content).hexdigest()
+
+
 class StoreFullError(Exception):
     """The objects that must be kept leave no room. `needed` and `limit` are in bytes."""
 
@@ -76,7 +81,7 @@ class ContentStore:
 
     def put(self, data: bytes) -> str:
         """Store an object and return its digest. Raise `StoreFullError` if there is no room."""
-        if not self.contains(digest := hashlib.sha256(data).hexdigest()):
+        if not self.contains(digest := hash_content(data)):
             with closing(self.start_upload(digest, len(data))) as upload:
                 upload.write(data)
                 upload.commit()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import hashlib
 import itertools
 import os
 from collections.abc import Callable, Iterable, Iterator
@@ -17,6 +16,7 @@ import msgspec
 from computemesh.models.staging import MAX_VALUE_BLOCKS, Blocks
 from computemesh.protocol import workspace as messages
 from computemesh.protocol.workspace import BLOCK_SIZE, Purpose
+from computemesh.storage.content import hash_content
 from computemesh.workspace.connection import MAX_IDLE_CONNECTIONS, WorkspaceClient
 
 T = TypeVar("T")
@@ -24,11 +24,6 @@ R = TypeVar("R")
 BATCH_SIZE = 32
 """The number of blocks that a transfer holds in memory."""
 MAX_QUERIED_DIGESTS = 10_000
-
-
-def hash_block(data: bytes) -> str:
-    """Return the name of a block in the store."""
-    return hashlib.sha256(data).hexdigest()
 
 
 def split_blocks(data: bytes) -> Iterator[bytes]:
@@ -72,7 +67,7 @@ class BlockClient:
         """Store the blocks that the store lacks, and return the digests of all of them."""
         digests: list[str] = []
         for batch in _split_batches(blocks, BATCH_SIZE):
-            digests += map(hash_block, batch)
+            digests += map(hash_content, batch)
             by_digest = dict(zip(digests[-len(batch) :], batch, strict=True))
             _map_concurrently(self.call, [messages.PutBlock(by_digest[item]) for item in self.find_missing(by_digest)])
         return tuple(digests)
@@ -96,7 +91,7 @@ class BlockClient:
 
     def _download_block(self, digest: str) -> bytes:
         data = self.call(messages.GetBlock(digest))
-        if hash_block(data) != digest:
+        if hash_content(data) != digest:
             raise OSError(errno.EIO, f"The block {digest[:12]} is damaged")
         return data
 

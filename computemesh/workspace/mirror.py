@@ -34,8 +34,9 @@ from computemesh.models.staging import (
 from computemesh.models.workspace import AccessMode, DirectoryAccess, WorkspaceAccess, is_inside
 from computemesh.protocol import workspace as messages
 from computemesh.protocol.workspace import BLOCK_SIZE
+from computemesh.storage.content import hash_content
 from computemesh.utils.directories import remove_tree
-from computemesh.workspace.blocks import BlockClient, hash_block
+from computemesh.workspace.blocks import BlockClient
 from computemesh.workspace.connection import WorkspaceClient, explain_error
 
 MIRROR_SUFFIX = ".staged-workspace"
@@ -101,7 +102,7 @@ class Mirror:
     def __init__(
         self, access: WorkspaceAccess, directory: DirectoryAccess, get_credentials: Callable[[], Path]
     ) -> None:
-        self.directory, self._access, self._get_credentials = directory, access, get_credentials
+        self.directory, self._node, self._get_credentials = directory, access.node, get_credentials
         self.cwd = access.cwd
         parent = _create_trees(access, directory)
         self._base, self._spare = parent / "files", parent / "spare"
@@ -114,8 +115,8 @@ class Mirror:
         self._copies: dict[bytes, _Copy] = {}
         self._appends: dict[bytes, bool] = {}  # Whether all opens of a file for writing were in append mode.
         self._left_open: set[bytes] = set()  # The files that finished tasks have left open, such as logs.
-        self._overlay: set[bytes] = set()
-        self._bypassed: set[bytes] = set()
+        self._overlay: set[bytes] = set()  # The paths that come from uploads.
+        self._bypassed: set[bytes] = set()  # The files that a task has written by their absolute paths.
         self.is_staged = False
         self.staged_by: int | None = None
         """The thread whose access has made the copy visible, if that is the main thread of a task."""
@@ -232,8 +233,7 @@ class Mirror:
                     local = self._locate_name(name := self._get_name(f"{cwd}/{path.relative_to(source)}"))
                     if path.is_dir() and local.is_dir():
                         continue
-                    remove_tree(local)
-                    self._copies = {key: copy for key, copy in self._copies.items() if not key.startswith(name + b"/")}
+                    self._clear(name)
                     if path.is_dir():
                         local.mkdir()
                     else:
@@ -290,7 +290,7 @@ class Mirror:
             yield
         except OSError as error:
             raise WorkspaceError(
-                f"Node {self._access.node} cannot {action} the files of {self.directory.path}: {explain_error(error)}."
+                f"Node {self._node} cannot {action} the files of {self.directory.path}: {explain_error(error)}."
             ) from None
         finally:
             self._transferring_thread = previous
@@ -302,6 +302,11 @@ class Mirror:
 
     def _locate_name(self, name: bytes) -> Path:
         return Path(f"{self._base if self.is_staged else self._spare}{self.directory.path}", os.fsdecode(name))
+
+    def _clear(self, name: bytes) -> None:
+        """Remove a local path before it is replaced, and forget the paths below it."""
+        remove_tree(self._locate_name(name))
+        self._copies = {key: copy for key, copy in self._copies.items() if not key.startswith(name + b"/")}
 
     def _is_placeholder(self, name: bytes, entry: Entry) -> bool:
         if entry.kind is not EntryKind.OMITTED:
@@ -379,8 +384,7 @@ class Mirror:
             path.parent.mkdir(parents=True, exist_ok=True)
             if entry.kind in _DIRECTORIES:
                 if entry.kind is EntryKind.UNLISTED:
-                    remove_tree(path)
-                    self._copies = {key: copy for key, copy in self._copies.items() if not key.startswith(name + b"/")}
+                    self._clear(name)
                 path.mkdir(exist_ok=True)
                 path.chmod(0o755 if entry.kind is EntryKind.DIRECTORY else 0)
             else:
@@ -473,7 +477,7 @@ class Mirror:
 
     def _fail_save(self, name: bytes, reason: str) -> WorkspaceError:
         path = f"{self.directory.path}/{os.fsdecode(name)}"
-        return WorkspaceError(f"Node {self._access.node} cannot save {path}: {reason}.")
+        return WorkspaceError(f"Node {self._node} cannot save {path}: {reason}.")
 
     def _read_changes(
         self, versions: Mapping[bytes, _Version], changes: list[FileChange], copies: dict[bytes, _Copy]
@@ -497,7 +501,7 @@ class Mirror:
                 start, contents = (copy.version.size, contents) if append else (0, hashlib.sha256())
             digests, size = [], 0
             for block in _read_file(path, start, version.size):
-                digests.append(hash_block(block))
+                digests.append(hash_content(block))
                 contents.update(block)
                 size += len(block)
                 yield block

@@ -18,9 +18,10 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 from computemesh import config
-from computemesh.kernel.serialization.blobs import MIN_BLOB_SIZE, Blob, hash_content, submit_shared
+from computemesh.kernel.serialization.blobs import MIN_BLOB_SIZE, Blob, submit_shared
 from computemesh.kernel.serialization.modules import bundle_modules
 from computemesh.kernel.serialization.pickler import Packed, Part
+from computemesh.storage.content import hash_content
 
 if TYPE_CHECKING:
     from distributed import Client, Future

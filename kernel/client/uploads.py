@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING
 from computemesh import config
 from computemesh.exceptions import SerializationError
 from computemesh.kernel.remote.context import FILES_KEY, InputFile, RunFiles
-from computemesh.kernel.serialization.blobs import hash_content
 from computemesh.kernel.serialization.modules import IGNORED_DIRECTORIES
 from computemesh.kernel.serialization.pickler import Packed, Packer
+from computemesh.storage.content import hash_content
 from computemesh.utils.formatting import format_size
 
 if TYPE_CHECKING:

@@ -15,8 +15,9 @@ from typing import TYPE_CHECKING, Any
 from computemesh import config
 from computemesh.kernel.client.uploads import collect_uploads
 from computemesh.kernel.remote.context import InputFile, RunFiles
-from computemesh.kernel.serialization.blobs import MIN_SHARED_SIZE, hash_content, submit_shared
+from computemesh.kernel.serialization.blobs import MIN_SHARED_SIZE, submit_shared
 from computemesh.kernel.serialization.modules import bundle_modules
+from computemesh.storage.content import hash_content
 
 if TYPE_CHECKING:
     from distributed import Client

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import pickle
 from typing import TYPE_CHECKING, SupportsIndex, TypeVar
 
@@ -53,8 +52,3 @@ def submit_shared(client: Client, data: T, key: str, priority: int = 0) -> Futur
 
     with dask.annotate(mesh={}, **{SHARED_INPUT_ANNOTATION: True}):
         return client.submit(_identity, data, key=key, pure=False, priority=priority)
-
-
-def hash_content(content: bytes | bytearray | memoryview) -> str:
-    """Return the SHA-256 digest in hexadecimal."""
-    return hashlib.sha256(content).hexdigest()

@@ -23,7 +23,8 @@ from computemesh.models.staging import Blocks, CommitResult, Entry, EntryKind, F
 from computemesh.models.workspace import is_inside
 from computemesh.protocol import workspace as messages
 from computemesh.protocol.workspace import Response
-from computemesh.workspace.blocks import BlockClient, hash_block, read_blocks
+from computemesh.storage.content import hash_content
+from computemesh.workspace.blocks import BlockClient, read_blocks
 
 MAX_ENTRIES = 20_000
 """The number of paths in a snapshot. Each staged task causes a check of all of them."""
@@ -136,7 +137,7 @@ class Stager:
         if (blocks := known.get(version)) is None:
             with self._files.open(path, os.O_RDONLY) as descriptor:
                 is_stable = is_cacheable(descriptor, status.st_ctime_ns)
-                blocks = tuple(map(hash_block, read_blocks(descriptor)))
+                blocks = tuple(map(hash_content, read_blocks(descriptor)))
             if not is_stable:
                 return replace(entry, blocks=blocks)
         self._digests[version] = blocks
@@ -149,7 +150,7 @@ class Stager:
             try:
                 with self._files.open(path, os.O_RDONLY) as descriptor:
                     for block in read_blocks(descriptor):
-                        digests.append(hash_block(block))
+                        digests.append(hash_content(block))
                         yield block
                 entries[path] = replace(entries[path], blocks=tuple(digests))
             except OSError:
@@ -214,7 +215,7 @@ class Stager:
 
     def _has_contents(self, path: str, entry: Entry) -> bool:
         with self._files.open(path, os.O_RDONLY) as descriptor:
-            return tuple(map(hash_block, read_blocks(descriptor))) == entry.blocks
+            return tuple(map(hash_content, read_blocks(descriptor))) == entry.blocks
 
     def _append(self, name: bytes, entry: Entry) -> None:
         opened = self._call(messages.OpenForWriting(name, entry.mode))

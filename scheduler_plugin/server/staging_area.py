@@ -61,10 +61,8 @@ class StagingArea:
     """
 
     def __init__(self, directory: Path, limit: int, client: ClientLink) -> None:
-        self._store, self._client = (
-            ContentStore(directory, lambda: limit, self._list_used_blocks, MIN_CHARGED_SIZE),
-            client,
-        )
+        self._store = ContentStore(directory, lambda: limit, self._list_used_blocks, MIN_CHARGED_SIZE)
+        self._client = client
         self._snapshot: Snapshot | None = None
         """The client's files after all commits, including the pending ones."""
         self._manifest: Blocks = ()  # The serialized snapshot, if it is up to date.

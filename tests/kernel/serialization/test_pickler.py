@@ -12,8 +12,9 @@ import computemesh
 from computemesh.exceptions import SerializationError
 from computemesh.kernel.client.upload_cache import UploadCache, Uploader
 from computemesh.kernel.magics.validation import pack_names
-from computemesh.kernel.serialization.blobs import MIN_BLOB_SIZE, Blob, hash_content
+from computemesh.kernel.serialization.blobs import MIN_BLOB_SIZE, Blob
 from computemesh.kernel.serialization.pickler import pack, unpack
+from computemesh.storage.content import hash_content
 
 LIMIT = 1_000_000_000
 
