@@ -221,6 +221,8 @@ async def test_resubmit_after_cancel(cluster: Cluster, tmp_path: Path) -> None:
         future = cluster.client.submit(block_first_attempt, started, key="again")
     await async_wait_for(lambda: started.exists() and started.read_text() == "x")
     await cluster.client.cancel(future)
+    # The scheduler announces a cancellation to all clients, so a late one would also cancel the new future.
+    await async_wait_for(lambda: "again" not in cluster.scheduler.tasks, "the scheduler to handle the cancellation")
     async with Client(cluster.scheduler.address, asynchronous=True) as other:
         with dask.annotate(executor="process"):
             assert await other.submit(block_first_attempt, started, key="again") == "second"
