@@ -15,7 +15,7 @@ from computemesh.jupyterlab_ext.handlers import (
     PlotListHandler,
     SummaryProxyHandler,
 )
-from computemesh.security.credentials import find_identity, home_directory
+from computemesh.security.credentials import find_identity
 
 
 class JupyterFeedSocket(AuthorizedWebSocket, DashboardSocket):
@@ -29,7 +29,7 @@ class MeshExtension(ExtensionApp):
 
     def initialize_settings(self) -> None:
         """Create the feed client that all panels share."""
-        self._feed_client = FeedClient(lambda: find_identity(home_directory(None)))
+        self._feed_client = FeedClient(find_identity)
 
     def initialize_handlers(self) -> None:
         """Register the routes."""

@@ -10,7 +10,7 @@ from pathlib import Path
 import click
 
 from computemesh.exceptions import ConfigurationError
-from computemesh.security.credentials import HOME_VARIABLE, find_identity, home_directory
+from computemesh.security.credentials import HOME_VARIABLE, find_identity, home_directory, select_home
 from computemesh.utils.cli_options import home_option
 
 
@@ -30,9 +30,10 @@ def lab(home: Path | None, arguments: tuple[str, ...]) -> None:
     """
     if find_spec("jupyterlab") is None:
         raise ConfigurationError("JupyterLab is not installed. Run `pip install jupyterlab`.")
-    directory = home_directory(home)
-    identity = find_identity(directory)
+    if home is not None:
+        select_home(home)
+    identity = find_identity()
     click.echo(f"Starting JupyterLab for the mesh at {identity.driver} as {identity.name}.")
     sys.stdout.flush()
-    os.environ[HOME_VARIABLE] = str(directory)
+    os.environ[HOME_VARIABLE] = str(home_directory())  # Kernels have other working directories.
     os.execv(sys.executable, [sys.executable, "-m", "jupyterlab", *arguments])  # noqa: S606 - the current interpreter

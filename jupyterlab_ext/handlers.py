@@ -35,7 +35,7 @@ from computemesh.protocol.dashboard import (
     TASK_ACTIONS,
     allowed_actions,
 )
-from computemesh.security.credentials import find_identity, home_directory
+from computemesh.security.credentials import find_identity
 from computemesh.utils.concurrency import run_in_daemon_thread
 
 RESOURCE = "computemesh"
@@ -91,7 +91,7 @@ class ActionsProxyHandler(APIHandler):
     async def get(self) -> None:
         """Return the user's name in the mesh and their permitted actions."""
         try:
-            identity = find_identity(home_directory(None))
+            identity = find_identity()
         except ComputeMeshError as error:
             self.finish({"name": "", "actions": [], "error": str(error)})
             return
@@ -105,7 +105,7 @@ class ActionsProxyHandler(APIHandler):
             request = self.get_json_body() or {}
             path, body = to_driver_request(request)
             self._track_activity = "action" in request  # A click counts as activity, but polling for details does not.
-            client = DriverClient(find_identity(home_directory(None)), timeout=ACTION_TIMEOUT)
+            client = DriverClient(find_identity(), timeout=ACTION_TIMEOUT)
             self.finish(await run_in_daemon_thread(lambda: client.post(path, body)))
         except ComputeMeshError as error:
             send_error(self, error)
@@ -136,7 +136,7 @@ class SummaryProxyHandler(APIHandler):
     async def get(self) -> None:
         """Return the numbers of available nodes and of the user's running tasks, or an error message."""
         try:
-            client = DriverClient(find_identity(home_directory(None)), rediscover=False)
+            client = DriverClient(find_identity(), rediscover=False)
             self.finish(await run_in_daemon_thread(lambda: client.get("/v1/summary")))
         except ComputeMeshError as error:
             self.finish({"error": str(error)})
@@ -158,7 +158,7 @@ class PlotListHandler(APIHandler):
         """Return the plot names and a ticket."""
         try:
             cluster = self.get_query_argument("cluster", "")
-            self.finish(await list_plots(find_identity(home_directory(None)), cluster, self._tickets))
+            self.finish(await list_plots(find_identity(), cluster, self._tickets))
         except ComputeMeshError as error:
             send_error(self, error)
 
@@ -177,7 +177,7 @@ class TicketHandler(web.RequestHandler):
         """Require a valid ticket."""
         try:
             cluster = self._tickets.resolve(self.path_args[0])
-            self.server = driver_plot_server(find_identity(home_directory(None)), cluster)
+            self.server = driver_plot_server(find_identity(), cluster)
         except ComputeMeshError as error:
             send_error(self, error)
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import shutil
 import sys
 from pathlib import Path
@@ -106,10 +105,10 @@ def batch(
     mesh batch *.ipynb --out done -p year 2026 --checkpoint --resume
     """
     from computemesh.kernel.notebook.batch import DEFAULT_CONCURRENCY, BatchOptions, parse_parameters, run_batch
-    from computemesh.security.credentials import HOME_VARIABLE, home_directory
+    from computemesh.security.credentials import select_home
 
     if home is not None:
-        os.environ[HOME_VARIABLE] = str(home_directory(home))
+        select_home(home)
     options = BatchOptions(
         parameters=parse_parameters(parameters, parameters_file),
         kernel=kernel,

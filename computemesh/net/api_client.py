@@ -16,6 +16,7 @@ import ssl
 import time
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import asdict, dataclass, replace
+from datetime import datetime
 from importlib.metadata import version
 from pathlib import Path
 from typing import Any
@@ -35,8 +36,9 @@ from computemesh.security.certificates import (
     fingerprint,
     generate_key,
     key_pem,
+    validity_period,
 )
-from computemesh.security.credentials import Identity, save_identity, save_identity_metadata
+from computemesh.security.credentials import Identity, encode_credentials, save_identity, save_identity_metadata
 from computemesh.utils.concurrency import file_lock
 from computemesh.utils.errors import log_and_suppress
 
@@ -258,6 +260,16 @@ def renew(identity: Identity) -> Identity:
     return identity
 
 
+def export_credentials(identity: Identity) -> tuple[str, datetime]:
+    """Return a value for ``$COMPUTEMESH_CREDENTIALS`` and its expiry time. Raises `DriverError` on failure.
+
+    The value has a new key and certificate. The key of `identity` stays on this machine and remains valid.
+    """
+    key, client = generate_key(), DriverClient(identity)
+    certificate = client.post("/v1/renew", {"request": create_csr(key, identity.name).decode()})["certificate"].encode()
+    return encode_credentials(client.identity, certificate, key_pem(key)), validity_period(certificate)[1]
+
+
 class DriverClient:
     """Client of the driver's REST API. All methods raise `DriverError` on failure.
 
@@ -392,10 +404,10 @@ def rediscover_driver(identity: Identity) -> Identity | None:
     -------
     Identity or None
         The identity with the new address, which is also saved to disk. None if no driver was found, or if the
-        driver is on this machine.
+        driver is on this machine or its address is overridden.
     """
     now = time.monotonic()
-    if is_loopback(identity.driver) or now < _next_search.get(identity.directory, now):
+    if identity.address_overridden or is_loopback(identity.driver) or now < _next_search.get(identity.directory, now):
         return None
     address = _find_driver(identity)
     if address is None:
@@ -428,7 +440,7 @@ def _find_driver(identity: Identity) -> str | None:
 def _with_latest_address(identity: Identity) -> Identity:
     """Apply an address change that this process discovered after `identity` was loaded."""
     address = _new_addresses.get((identity.directory, identity.driver))
-    if address is None:
+    if address is None or identity.address_overridden:
         return identity
     previous = [old for old in (identity.driver, *identity.previous_addresses) if old != address]
     return replace(identity, driver=address, previous_addresses=tuple(previous[:MAX_PREVIOUS_ADDRESSES]))

@@ -30,6 +30,7 @@ from urllib.parse import unquote, urlparse
 from computemesh.sandbox import scratch
 from computemesh.sandbox.confinement import Confinement
 from computemesh.sandbox.paths import contains_user_home
+from computemesh.security.credentials import without_connection_variables
 
 ETC = tuple(
     f"/etc/{name}"
@@ -176,8 +177,9 @@ class Sandbox:
 
     def environment(self, parent: Mapping[str, str]) -> dict[str, str]:
         """Return the sandbox's environment variables, given those of the parent process."""
+        parent = without_connection_variables(parent)
         if self.layer is Layer.OFF:
-            return dict(parent)
+            return parent
         inherited = {
             name: value
             for name, value in parent.items()

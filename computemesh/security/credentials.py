@@ -13,18 +13,36 @@ Identity files have mode 0600 and are replaced atomically.
 
 from __future__ import annotations
 
+import atexit
+import base64
 import json
 import os
 import re
+import shutil
 import ssl
-from collections.abc import Iterable
-from dataclasses import dataclass
+import sys
+import tempfile
+import time
+import zlib
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import cache
 from pathlib import Path
 
-from computemesh.exceptions import AuthenticationError, NotConnectedError
+from computemesh.exceptions import AuthenticationError, ConfigurationError, DriverError, NotConnectedError
+from computemesh.net.address import format_address, parse_address
 from computemesh.security.certificates import MeshSSLContext, Role, validity_period
 
 HOME_VARIABLE = "COMPUTEMESH_HOME"
+ADDRESS_VARIABLE = "COMPUTEMESH_ADDRESS"
+CREDENTIALS_VARIABLE = "COMPUTEMESH_CREDENTIALS"
+TOKEN_VARIABLE = "COMPUTEMESH_TOKEN"  # noqa: S105 - a name
+CA_VARIABLE = "COMPUTEMESH_CA"
+CONNECTION_VARIABLES = (ADDRESS_VARIABLE, CREDENTIALS_VARIABLE, TOKEN_VARIABLE, CA_VARIABLE)
+"""Variables that select a mesh and give access to it. Tasks never inherit them."""
+EXPORT_PREFIX = "mesh1."
+TEMPORARY_PREFIX = "computemesh-credentials-"
 NAME_PATTERN = re.compile(r"[a-z0-9](?:[a-z0-9.-]{0,61}[a-z0-9])?")
 """Valid node and user names. They appear in certificates, URLs and file names."""
 NAME_RULE = "use lower-case letters, digits, dots and hyphens, at most 63 characters"
@@ -40,6 +58,8 @@ class Identity:
     driver: str
     previous_addresses: tuple[str, ...] = ()
     """Former addresses of the driver. They may work again after this machine changes networks."""
+    address_overridden: bool = False
+    """Whether `driver` comes from the environment. Such an address is neither saved nor rediscovered."""
 
     @property
     def authority(self) -> Path:
@@ -108,7 +128,9 @@ def save_identity(identity: Identity, authority: bytes, certificate: bytes, key:
 
 
 def save_identity_metadata(identity: Identity) -> None:
-    """Write ``identity.json``."""
+    """Write ``identity.json``, unless the address is overridden."""
+    if identity.address_overridden:
+        return
     metadata: dict[str, object] = {"role": identity.role, "name": identity.name, "driver": identity.driver}
     if identity.previous_addresses:
         metadata["previous_addresses"] = identity.previous_addresses
@@ -143,12 +165,107 @@ def load_identity(directory: Path) -> Identity:
         ) from None
 
 
-def find_identity(home: Path) -> Identity:
-    """Return the user identity in `home`, or else the admin identity. Raises `NotConnectedError` if neither exists."""
-    for name in ("user", "admin"):
+def find_identity(home: str | os.PathLike[str] | None = None, *, prefer_admin: bool = False) -> Identity:
+    """Return the credentials for a user's command or connection.
+
+    Parameters
+    ----------
+    home : path, optional
+        Use only the user identity in this directory, or else its admin identity. By default, ``$COMPUTEMESH_ADDRESS``
+        and ``$COMPUTEMESH_CREDENTIALS`` take precedence over the identities in `home_directory`.
+    prefer_admin : bool, default False
+        Whether a saved admin identity takes precedence over a saved user identity.
+
+    Raises
+    ------
+    NotConnectedError
+        If there are no credentials.
+    ConfigurationError
+        If a variable is invalid, or its credentials have expired.
+    """
+    if home:
+        return _find_saved_identity(home, prefer_admin)
+    secret = "".join(os.environ.get(CREDENTIALS_VARIABLE, "").split())  # Terminals and editors wrap long lines.
+    identity = _load_exported_identity(secret, os.getpid()) if secret else _find_saved_identity(None, prefer_admin)
+    if not (address := os.environ.get(ADDRESS_VARIABLE, "").strip()):
+        return identity
+    if address.startswith(EXPORT_PREFIX):
+        raise ConfigurationError(f"{ADDRESS_VARIABLE} contains credentials. Put them in {CREDENTIALS_VARIABLE}.")
+    try:
+        return replace(identity, driver=format_address(*parse_address(address)), address_overridden=True)
+    except DriverError as error:
+        raise ConfigurationError(f"Cannot use {ADDRESS_VARIABLE}. {error}") from None
+
+
+def select_home(home: Path) -> None:
+    """Make `find_identity` use only `home`, in this process and in its children."""
+    os.environ[HOME_VARIABLE] = str(home_directory(home))
+    for name in CONNECTION_VARIABLES:
+        os.environ.pop(name, None)
+
+
+def without_connection_variables(environment: Mapping[str, str]) -> dict[str, str]:
+    """Return a copy of `environment` without `CONNECTION_VARIABLES`."""
+    return {name: value for name, value in environment.items() if name not in CONNECTION_VARIABLES}
+
+
+def _find_saved_identity(path: str | os.PathLike[str] | None, prefer_admin: bool) -> Identity:
+    home = home_directory(path)
+    for name in ("admin", "user") if prefer_admin else ("user", "admin"):
         if (home / name / "identity.json").exists():
             return load_identity(home / name)
     raise NotConnectedError(
         f"No mesh credentials found in {home}. Log in with `mesh login HOST --token … --ca …`. Your administrator "
         "gets this command from `mesh token create --role user`. To start a new mesh, run `mesh up`."
     )
+
+
+def encode_credentials(identity: Identity, certificate: bytes, key: bytes) -> str:
+    """Return the value of ``$COMPUTEMESH_CREDENTIALS`` for a PEM certificate and key of the user `identity`."""
+    files = (identity.authority.read_bytes(), certificate, key)
+    fields = [identity.role, identity.name, identity.driver, *(content.decode() for content in files)]
+    # The checksum of zlib detects a damaged copy.
+    return EXPORT_PREFIX + base64.urlsafe_b64encode(zlib.compress(json.dumps(fields).encode())).decode()
+
+
+@cache
+def _load_exported_identity(secret: str, _pid: int) -> Identity:
+    """Store exported credentials in temporary files, which `ssl` requires. A fork gets its own files."""
+    advice = "Set it to the complete output of `mesh credentials export`."
+    try:
+        fields = json.loads(zlib.decompress(base64.urlsafe_b64decode(secret.removeprefix(EXPORT_PREFIX))))
+        role, name, driver, authority, certificate, key = map(str, fields)
+        role, (_, expires) = Role(role), validity_period(certificate.encode())
+    except (ValueError, TypeError, zlib.error):
+        raise ConfigurationError(f"{CREDENTIALS_VARIABLE} is invalid ({len(secret)} characters). {advice}") from None
+    if expires.timestamp() < time.time():
+        raise ConfigurationError(f"{CREDENTIALS_VARIABLE} expired on {expires:%Y-%m-%d %H:%M} UTC. {advice}")
+    identity = Identity(_create_temporary_directory(), role, name, driver)
+    save_identity(identity, authority.encode(), certificate.encode(), key.encode())
+    return identity
+
+
+def _create_temporary_directory() -> Path:
+    """Create a private directory that is locked until this process exits. Remove those of killed processes."""
+    from filelock import FileLock
+
+    # The lock is taken before the metadata is written, so a directory that is being created is not removed.
+    for metadata in Path(tempfile.gettempdir()).glob(f"{TEMPORARY_PREFIX}*/identity.json"):
+        directory = metadata.parent
+        with suppress(OSError):  # It is locked, or another process has removed it.
+            if sys.platform == "win32" or directory.lstat().st_uid == os.getuid():
+                with FileLock(directory / "process.lock", timeout=0):
+                    pass
+                shutil.rmtree(directory)
+    directory = Path(tempfile.mkdtemp(prefix=TEMPORARY_PREFIX))
+    lock = FileLock(directory / "process.lock", thread_local=False)
+    lock.acquire()
+    owner = os.getpid()
+
+    @atexit.register
+    def remove() -> None:
+        if os.getpid() == owner:  # A fork inherits this handler.
+            lock.release()
+            shutil.rmtree(directory, ignore_errors=True)
+
+    return directory

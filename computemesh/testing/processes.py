@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Self, TypeVar
 
 import psutil
 
+from computemesh.security.credentials import without_connection_variables
 from computemesh.testing import watchdog
 from computemesh.testing.ports import reserved_port
 
@@ -107,7 +108,12 @@ class ProcessGroup:
                 stdout=log,
                 stderr=log,
                 start_new_session=True,
-                env={**os.environ, "PYTHONUNBUFFERED": "1", **self.environment, **environment},
+                env={
+                    **without_connection_variables(os.environ),
+                    "PYTHONUNBUFFERED": "1",
+                    **self.environment,
+                    **environment,
+                },
             )
         if self._watchdog.stdin is not None:
             self._watchdog.stdin.write(b"%d\n" % process.pid)

@@ -23,7 +23,14 @@ from computemesh.driver.cli.label import label
 from computemesh.driver.cli.quota import quota
 from computemesh.exceptions import ConfigurationError, RequestRejectedError
 from computemesh.security.certificates import Role
-from computemesh.security.credentials import Identity, home_directory
+from computemesh.security.credentials import (
+    ADDRESS_VARIABLE,
+    CA_VARIABLE,
+    TOKEN_VARIABLE,
+    Identity,
+    find_identity,
+    home_directory,
+)
 from computemesh.utils.cli_options import with_home, with_json, with_log_level
 from computemesh.utils.formatting import format_count
 
@@ -69,7 +76,7 @@ def ui(port: int | None, no_browser: bool, link: bool, home: Path | None) -> Non
             _open_browser(address)
 
     with contextlib.suppress(KeyboardInterrupt):
-        asyncio.run(serve_page(home_directory(home), port, on_ready))
+        asyncio.run(serve_page(home, port, on_ready))
 
 
 def _print_response(response: T, show: Callable[[T], None], as_json: bool) -> None:
@@ -276,20 +283,60 @@ def _parse_lifetime(text: str | None) -> float:
 
 
 @commands.command()
-@click.argument("address", metavar="HOST[:PORT]")
-@click.option("--token", required=True, metavar="ID.SECRET", help="Token from `mesh token create --role user`.")
-@click.option("--ca", required=True, metavar="sha256:HASH", help="CA fingerprint, printed together with the token.")
+@click.argument("address", metavar="HOST[:PORT]", envvar=ADDRESS_VARIABLE)
+@click.option(
+    "--token",
+    required=True,
+    envvar=TOKEN_VARIABLE,
+    show_envvar=True,
+    metavar="ID.SECRET",
+    help="Token from `mesh token create --role user`.",
+)
+@click.option(
+    "--ca",
+    required=True,
+    envvar=CA_VARIABLE,
+    show_envvar=True,
+    metavar="sha256:HASH",
+    help="CA fingerprint, printed together with the token.",
+)
 @with_home
 def login(address: str, token: str, ca: str, home: Path | None) -> None:
     """Log in to a mesh as a user.
 
-    Stores credentials that notebooks and commands on this machine use to connect.
+    Stores credentials that notebooks and commands on this machine use to connect. HOST defaults to
+    $COMPUTEMESH_ADDRESS.
     """
     from computemesh.net.api_client import enroll
 
     identity = enroll(address, ca, token, home_directory(home) / "user", roles=(Role.USER, Role.ADMIN))
     click.echo(f"Logged in as {identity.name} ({identity.role}) to {identity.driver}.")
     click.echo("In a notebook, run `%load_ext computemesh`, then start a cell with `%%mesh`.")
+
+
+@commands.group(name="credentials")
+def credentials_group() -> None:
+    """Export credentials for CI jobs and containers."""
+
+
+@credentials_group.command(name="export")
+@with_home
+def export(home: Path | None) -> None:
+    """Print a secret for $COMPUTEMESH_CREDENTIALS.
+
+    With this variable, commands and Python code connect under your name without a login. The secret contains the
+    driver's address and a new certificate with its key. Your saved login remains valid.
+    """
+    from computemesh.net.api_client import export_credentials
+
+    identity = find_identity(home)
+    secret, expires = export_credentials(identity)
+    click.echo(secret)
+    click.echo(
+        f"Store this secret as COMPUTEMESH_CREDENTIALS. It gives access as {identity.name} ({identity.role}), "
+        f"and expires on {expires:%Y-%m-%d %H:%M} UTC.",
+        err=True,
+    )
 
 
 @commands.group(name="token")

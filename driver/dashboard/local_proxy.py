@@ -68,7 +68,7 @@ class FeedProxy(DashboardSocket, JsonHandler):
 class ProxyHandler(JsonHandler):
     """Base class for handlers that contact the driver with the credentials in `home`."""
 
-    def initialize(self, home: Path, sessions: SessionStore) -> None:
+    def initialize(self, home: Path | None, sessions: SessionStore) -> None:
         """Store the route's arguments."""
         self._home, self._sessions = home, sessions
 
@@ -90,7 +90,7 @@ class ActionProxy(ProxyHandler):
 class PlotListProxy(ProxyHandler):
     """Lists the plots of a cluster."""
 
-    def initialize(self, home: Path, sessions: SessionStore, tickets: PlotTickets[str]) -> None:  # type: ignore[override]
+    def initialize(self, home: Path | None, sessions: SessionStore, tickets: PlotTickets[str]) -> None:  # type: ignore[override]
         """Store the route's arguments."""
         super().initialize(home, sessions)
         self._tickets = tickets
@@ -104,7 +104,7 @@ class PlotListProxy(ProxyHandler):
 class TicketHandler(JsonHandler):
     """Base class for the requests of a sandboxed plot, which has a ticket instead of a session."""
 
-    def initialize(self, home: Path, tickets: PlotTickets[str]) -> None:
+    def initialize(self, home: Path | None, tickets: PlotTickets[str]) -> None:
         """Store the route's arguments."""
         self._home, self._tickets = home, tickets
 
@@ -138,7 +138,7 @@ class ForbiddenHandler(JsonHandler):
         raise RequestRejectedError(f"Unknown path or host name. To sign in, {LOGIN_HINT}.", 403)
 
 
-def create_application(home: Path, upstream: FeedClient, sessions: SessionStore) -> web.Application:
+def create_application(home: Path | None, upstream: FeedClient, sessions: SessionStore) -> web.Application:
     """Create the Tornado application."""
     app = web.Application(default_handler_class=ForbiddenHandler, log_function=lambda _: None)
     plots = {"home": home, "tickets": PlotTickets[str]()}
@@ -160,7 +160,7 @@ def create_application(home: Path, upstream: FeedClient, sessions: SessionStore)
     return app
 
 
-async def serve_page(home: Path, port: int | None, on_ready: Callable[[Identity, str], None]) -> None:
+async def serve_page(home: Path | None, port: int | None, on_ready: Callable[[Identity, str], None]) -> None:
     """Serve the dashboard until cancelled. `on_ready` receives the user's identity and a single-use login URL.
 
     If `port` is None, use the default port or else a free one.

@@ -35,7 +35,7 @@ from computemesh.models.environment import EnvironmentSpec
 from computemesh.protocol.dask_extensions import SET_ENV_VARS_OP
 from computemesh.runtime.cluster import get_task_security
 from computemesh.runtime.env_vars import EnvVars
-from computemesh.security.credentials import Identity, find_identity, home_directory
+from computemesh.security.credentials import Identity, find_identity
 from computemesh.security.dask_tls import ClusterSecurity
 
 WIDGET_REFRESH_INTERVAL = 2.0  # seconds
@@ -122,7 +122,7 @@ class MeshCluster(Cluster):
         if isinstance(environment, str):
             name = name or environment  # Otherwise the packages could be merged into the default cluster.
         self._session = ClusterSession(
-            identity or find_identity(home_directory(home)),
+            identity or find_identity(home),
             name,
             None if options == ClusterOptions() else options,
             environment or None,

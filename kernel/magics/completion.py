@@ -66,9 +66,9 @@ def fetch_mesh_names() -> MeshNames:
     mesh = connection._current if connection is not None else None
     if mesh is None:
         from computemesh.kernel.display.reports import fetch_nodes
-        from computemesh.security.credentials import find_identity, home_directory
+        from computemesh.security.credentials import find_identity
 
-        rows = fetch_nodes(find_identity(home_directory(None)))
+        rows = fetch_nodes(find_identity())
     elif mesh.local or mesh.closed:
         return MeshNames()
     else:

@@ -15,7 +15,7 @@ import click
 
 from computemesh.exceptions import AgentNotRunningError, ConfigurationError
 from computemesh.node_agent.cli.doctor import doctor
-from computemesh.security.credentials import home_directory
+from computemesh.security.credentials import ADDRESS_VARIABLE, CA_VARIABLE, TOKEN_VARIABLE, home_directory
 from computemesh.utils.cli_options import DEFAULT_HOME_HELP, home_option, with_home, with_json, with_log_level
 from computemesh.utils.formatting import format_count
 
@@ -316,9 +316,23 @@ def _update_policy(home: Path | None, field: str, value: object) -> None:
 
 
 @commands.command()
-@click.argument("host", required=False)
-@click.option("--token", default="", metavar="ID.SECRET", help="Join token. Required the first time.")
-@click.option("--ca", default="", metavar="sha256:HASH", help="Fingerprint of the mesh's CA. Required with --token.")
+@click.argument("host", required=False, envvar=ADDRESS_VARIABLE)
+@click.option(
+    "--token",
+    default="",
+    envvar=TOKEN_VARIABLE,
+    show_envvar=True,
+    metavar="ID.SECRET",
+    help="Join token. Required the first time.",
+)
+@click.option(
+    "--ca",
+    default="",
+    envvar=CA_VARIABLE,
+    show_envvar=True,
+    metavar="sha256:HASH",
+    help="Fingerprint of the mesh's CA. Required with --token.",
+)
 @click.option("--tailscale", is_flag=True, help="Discover the driver among Tailscale peers with tag:mesh-driver.")
 @click.option("--name", default="", help="Node name.  [default: the hostname]")
 @click.option(
@@ -366,8 +380,8 @@ def join(
 ) -> None:
     """Join a mesh and share this machine with it.
 
-    HOST is the driver's address, with an optional :PORT. Without it, the agent uses the saved address or discovers the
-    driver on the local network. The agent runs until you press Ctrl-C or run `mesh leave`.
+    HOST is the driver's address, with an optional :PORT. Without it, the agent uses $COMPUTEMESH_ADDRESS or the saved
+    address, or discovers the driver on the local network. The agent runs until you press Ctrl-C or run `mesh leave`.
 
     The first join requires --token and --ca. An administrator gets the full command from `mesh token create`. After
     that, `mesh join` alone is enough: --cpu, --threads, --memory, --site, --pool, --dedicated and

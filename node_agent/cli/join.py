@@ -49,6 +49,7 @@ from computemesh.node_agent.workspace.mount import find_missing_requirement
 from computemesh.sandbox.layers import Layer, work_directory
 from computemesh.security.certificates import Role
 from computemesh.security.credentials import (
+    CONNECTION_VARIABLES,
     NAME_PATTERN,
     NAME_RULE,
     Identity,
@@ -112,6 +113,8 @@ def run_agent(options: JoinOptions, home: Path | None) -> None:
     """Run the agent in the foreground until it stops. After an upgrade, replace this process with the new version."""
     directory = home_directory(home)
     check_name(options.name)
+    for name in CONNECTION_VARIABLES:  # An upgrade runs `mesh join` again, which must not enroll a second time.
+        os.environ.pop(name, None)
     with _lock_home(directory):
         successor = _run(options, directory)
     if successor is not None:
