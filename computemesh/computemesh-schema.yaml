@@ -346,6 +346,9 @@ properties:
           lower-priority:
             description: Run the worker and its tasks at low CPU and I/O priority instead of the agent's priority.
             type: boolean
+          matmul-benchmark:
+            description: Measure the GFLOP/s that `mesh nodes` shows, when the node is available and runs no tasks.
+            type: boolean
           cgroups:
             description: Limit tasks with a cgroup if the agent can create one.
             type: boolean

@@ -72,6 +72,7 @@ computemesh:
     migration: true
     post-copy: true
     lower-priority: true
+    matmul-benchmark: true
     cgroups: true
     upgrade: true
     sandbox: auto

@@ -37,6 +37,7 @@ from computemesh.node_agent.monitor.processes import ProcessExplorer
 from computemesh.node_agent.monitor.sampler import Sampler
 from computemesh.node_agent.platforms.linux.cgroups import cgroup_name
 from computemesh.node_agent.platforms.processes import KILL, become_subreaper, kill_children, list_children
+from computemesh.node_agent.resources.benchmark import MatmulBenchmark
 from computemesh.node_agent.resources.capacity import Capacity, apply_policy
 from computemesh.node_agent.resources.manager import ResourceManager
 from computemesh.node_agent.status import StatusSnapshot
@@ -78,6 +79,7 @@ class AgentConfig:
     """Whether to start no worker and exit as soon as the driver accepts the node."""
     sandboxed: bool = True
     """Whether the sandbox hides the owner's files, or the owner has chosen to share the machine without that."""
+    matmul_benchmark: bool = False
 
 
 @dataclass(kw_only=True)
@@ -92,6 +94,7 @@ class Agent:
     allocations: AllocationManager
     migration: MigrationIntegration
     accounting: ProcessAccounting
+    benchmark: MatmulBenchmark
     sampler: Sampler
     explorer: ProcessExplorer  # Lists and throttles processes for the dashboard.
     network_monitor: NetworkChangeMonitor
@@ -128,6 +131,8 @@ class Agent:
             loops.append(self.enforcer.poll_input(self.get_input_age))
         if not self.config.self_test:
             loops += [self.enforcer.run(), self.allocations.library.run()]
+        if self.config.matmul_benchmark:
+            loops.append(self.benchmark.run())
         stopped = asyncio.create_task(self._stop.wait())
         tasks: list[asyncio.Task[object]] = [connection, *(asyncio.create_task(loop) for loop in loops), stopped]
         try:
@@ -258,6 +263,7 @@ class Agent:
             network=self.session.network,
             allocations=self.allocations.describe(),
             migration_address=self.migration.address,
+            matmul=self.benchmark.speed,
         )
 
     def _make_status(self, sample: Sample) -> StatusSnapshot:
@@ -330,6 +336,12 @@ def create_agent(
         [] if dedicated else [*desktop.open_activity_sources(), resources.bandwidth.detect_owner_traffic]
     )
     enforcer = PolicyEnforcer(controller, activity, get_capacity, resources, allocations, session)
+    benchmark = MatmulBenchmark(
+        config.home / "node" / "matmul.json",
+        lambda: (resources.capacity, session.connection.info),
+        lambda: enforcer.state is HarvestState.AVAILABLE and not allocations.running_tasks,
+        accounting,
+    )
     return Agent(
         config=config,
         session=session,
@@ -339,6 +351,7 @@ def create_agent(
         allocations=allocations,
         migration=migration,
         accounting=accounting,
+        benchmark=benchmark,
         sampler=Sampler(accounting, gpus, input_sources, config.home),
         explorer=ProcessExplorer(allocations, send, enforcer.set_remote_pause),
         network_monitor=NetworkChangeMonitor(),

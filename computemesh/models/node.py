@@ -7,11 +7,15 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from enum import StrEnum
+from typing import Literal
 
 from computemesh.policy.schedule import Calendar
 
 RELIABILITY_HALF_LIFE = 30 * 86400.0
 """Half-life of the counts in `Reliability`, in seconds."""
+
+Device = Literal["cuda", "mps", "cpu"]
+"""A device type, named as in PyTorch."""
 
 
 class HarvestState(StrEnum):
@@ -38,6 +42,15 @@ class GpuInfo:
 
     name: str
     vram: int
+
+
+@dataclass(frozen=True, slots=True)
+class MatmulSpeed:
+    """The measured speed of float32 matrix multiplication, in billions of operations per second."""
+
+    device: Device
+    """The device that was measured. It is ``cpu`` on a GPU node whose agent cannot use PyTorch."""
+    gflops: float
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,6 +116,8 @@ class NodeInfo:
     gpus: tuple[GpuInfo, ...] = ()
     cuda: tuple[int, int] = (0, 0)
     """Latest CUDA version that the GPU driver supports, or (0, 0) without CUDA."""
+    device: Device = "cpu"
+    """The best device that the owner shares."""
     site: str = ""
     """Location as a path, such as ``london/floor2``."""
     pools: tuple[str, ...] = ()  # Named groups of nodes that a task can require.
@@ -221,6 +236,8 @@ class Node:
     """Why the driver does not admit the node, or empty if it does."""
     speed: float = 0.0
     """Observed task speed relative to `NodeInfo.core_speed`, or 0 before the first observation."""
+    matmul: MatmulSpeed | None = None
+    """None until the agent has reported a measurement."""
 
     @property
     def name(self) -> str:

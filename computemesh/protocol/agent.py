@@ -18,6 +18,7 @@ from computemesh.models.libraries import InstalledPackage, LibraryState
 from computemesh.models.node import (
     ALLOW_ALL_TASKS,
     HarvestState,
+    MatmulSpeed,
     NetworkInterface,
     NetworkStats,
     NodeInfo,
@@ -62,6 +63,7 @@ class Heartbeat(Message, frozen=True, kw_only=True, tag="heartbeat"):
     allocations: tuple[AllocationStatus, ...] = ()
     migration_address: str = ""
     """``host:port`` for incoming migrations, or empty if the node cannot accept them."""
+    matmul: MatmulSpeed | None = None
 
 
 class Leaving(Message, frozen=True, kw_only=True, tag="leaving"):

@@ -35,6 +35,8 @@ SETTINGS = {
     "DASK_COMPUTEMESH__DRIVER__ENROLLMENTS_PER_MINUTE": "1000",
     # Workers with a low priority starve while anything else uses this machine.
     "DASK_COMPUTEMESH__AGENT__LOWER_PRIORITY": "False",
+    # The nodes share one machine, so they would measure each other's load.
+    "DASK_COMPUTEMESH__AGENT__MATMUL_BENCHMARK": "False",
     # All users of this mesh are the same person, so it may run on a machine without a sandbox.
     "DASK_COMPUTEMESH__AGENT__ALLOW_UNSANDBOXED": "True",
     "DASK_COMPUTEMESH__CLUSTERS__ALLOW_UNSANDBOXED": "True",

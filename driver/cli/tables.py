@@ -46,8 +46,9 @@ def _create_text(text: str, style: str = "") -> Text:
 
 def show_nodes(nodes: Iterable[Mapping[str, Any]]) -> None:
     """Print the table of ``mesh nodes``."""
-    columns = ("CORES", "RAM", "GPU", "OWNER CPU", "MESH CPU", "USERS", "SITE", "SCORE", "UNSCHEDULABLE")
+    columns = ("CORES", "RAM", "DEVICE", "GFLOP/S", "OWNER CPU", "MESH CPU", "USERS", "SITE", "SCORE", "UNSCHEDULABLE")
     table = _create_table("NODE", "HEALTH", "STATE", *columns)
+    table.columns[0].no_wrap = True
     rows = list(nodes)
     for node in rows:
         info, sample = node["info"], node["sample"] or {}
@@ -59,7 +60,8 @@ def show_nodes(nodes: Iterable[Mapping[str, Any]]) -> None:
             "-" if node["health"] == "dead" else "cordoned" if node["cordoned"] else node["harvest"],
             f"{info['cores']:g}",
             format_size(info["ram"]),
-            str(len(info["gpus"]) or "-"),
+            info.get("device", "-") + (f" x{len(info['gpus'])}" if len(info["gpus"]) > 1 else ""),
+            _format_gflops(node) or "-",
             f"{max(0.0, sample.get('cpu', 0.0) - mesh_cpu):.0f} %",
             f"{mesh_cpu:.0f} %",
             _format_slots_by_user(node["allocations"]),
@@ -72,6 +74,14 @@ def show_nodes(nodes: Iterable[Mapping[str, Any]]) -> None:
         console.print("No node has joined yet. Run `mesh token create` to get a join command.")
         return
     console.print(table)
+
+
+def _format_gflops(node: Mapping[str, Any]) -> str:
+    """Format the matmul speed, with the measured device if it is not the node's."""
+    if (speed := node.get("matmul")) is None:
+        return ""
+    number = f"{speed['gflops']:.{0 if speed['gflops'] >= 10 else 1}f}"
+    return number if speed["device"] == node["info"]["device"] else f"{number} ({speed['device']})"
 
 
 def show_environments(environments: Sequence[NamedEnvironment]) -> None:
@@ -260,6 +270,8 @@ def show_node(node: Mapping[str, Any]) -> None:
         "resources": f"{info['cores']:g} cores ({info['cpu_model']}), "
         f"{format_size(info['ram'])} RAM offered to the mesh, GPUs: {gpus}",
         "core speed": f"{info['core_speed']:.2f} million iterations/s",
+        "device": info.get("device", "unknown"),
+        "matmul GFLOP/s": _format_gflops(node) or "not measured",
         "site, pools": f"{info['site'] or '-'}, {', '.join(info['pools']) or '-'}",
         "load": f"{sample.get('cpu', 0):.0f} % CPU, {sample.get('cpu_mesh', 0):.0f} % used by the mesh, "
         f"{format_size(sample.get('ram_free', 0))} RAM free on the machine",

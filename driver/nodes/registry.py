@@ -10,7 +10,16 @@ from typing import Any, Protocol
 from computemesh.driver.nodes.history import SampleHistory
 from computemesh.driver.state.model import EnrolledNode
 from computemesh.models.clusters import AllocationStatus
-from computemesh.models.node import ALLOW_ALL_TASKS, HarvestState, Health, NetworkStats, Node, NodeInfo, TaskAllowlist
+from computemesh.models.node import (
+    ALLOW_ALL_TASKS,
+    HarvestState,
+    Health,
+    MatmulSpeed,
+    NetworkStats,
+    Node,
+    NodeInfo,
+    TaskAllowlist,
+)
 from computemesh.placement import scoring
 from computemesh.placement.filters import EligibilityLimits, unschedulable_reasons
 from computemesh.protocol.agent import Heartbeat
@@ -20,8 +29,9 @@ from computemesh.protocol.codec import to_builtins
 MAX_SLOTS = 2**16
 """Limit for the slots and tasks that a node reports."""
 _get_node_fields = attrgetter(
-    "harvest", "harvest_reason", "task_allowlist", "health", "network", "migration_address", "rejection_reason"
-)
+    "harvest", "harvest_reason", "task_allowlist", "health", "network", "migration_address", "rejection_reason",
+    "matmul",
+)  # fmt: skip
 """Reads the fields of `NodeRuntime` that invalidate its cached `Node`."""
 
 
@@ -69,6 +79,7 @@ class NodeRuntime:
     """The agent's last report, by cluster."""
     migration_address: str = ""
     """``host:port`` for incoming migrations. Empty if the node accepts none."""
+    matmul: MatmulSpeed | None = None
     rejection_reason: str = ""  # why the driver makes the node unschedulable, such as an upgrade
     in_availability_period: bool = False  # from becoming alive until leaving or dying, which updates the reliability
     cache: tuple[object, Node] | None = None
@@ -120,6 +131,7 @@ class NodeRegistry:
         runtime.task_allowlist, runtime.network = heartbeat.task_allowlist, heartbeat.network
         runtime.allocations = {status.cluster: _limit_counts(status) for status in heartbeat.allocations}
         runtime.migration_address = heartbeat.migration_address
+        runtime.matmul = heartbeat.matmul
         runtime.history.extend(heartbeat.samples)
 
     def mark_disconnected(self, name: str, incarnation: int) -> HealthChange | None:
@@ -184,6 +196,7 @@ class NodeRegistry:
             draining=enrolled.draining,
             network=runtime.network,
             reliability=enrolled.reliability,
+            matmul=runtime.matmul,
             accepts_migrations=bool(runtime.migration_address),
             rejection_reason=runtime.rejection_reason or ("" if enrolled.info else "has not connected yet"),
         )

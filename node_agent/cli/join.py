@@ -218,6 +218,7 @@ def _run(cli_options: JoinOptions, directory: Path) -> Path | None:
         displays=None if config.get("agent.displays") is None else config.get_list("agent.displays"),
         initial_events=() if cli_options.self_test else pop_upgrade_events(directory),
         self_test=cli_options.self_test,
+        matmul_benchmark=bool(config.get("agent.matmul-benchmark")) and not cli_options.self_test,
     )
     logger.info(
         "Node %s: %d threads, relative speed %.2f, CPU %s",

@@ -19,7 +19,7 @@ from importlib.metadata import distributions
 from pathlib import Path
 
 from computemesh import config
-from computemesh.models.node import NetworkInterface, NodeInfo, WakeOnLanInfo
+from computemesh.models.node import Device, NetworkInterface, NodeInfo, WakeOnLanInfo
 from computemesh.net.api_client import local_versions
 from computemesh.node_agent.monitor.gpu import GpuMonitor
 from computemesh.node_agent.resources.capacity import CpuShare
@@ -79,6 +79,13 @@ def detect_container(root: Path = Path("/")) -> str:
     return next((kind for kind, marker in markers.items() if (root / marker).exists()), "")
 
 
+def detect_device(has_nvidia_gpu: bool, system: str, architecture: str) -> Device:
+    """Return the machine's best device. Every Mac with Apple silicon has a GPU that supports Metal."""
+    if has_nvidia_gpu:
+        return "cuda"
+    return "mps" if (system, architecture) == ("Darwin", "arm64") else "cpu"
+
+
 def list_packages() -> dict[str, str]:
     """Return the versions of the installed Python packages by normalized name."""
     from packaging.utils import canonicalize_name
@@ -133,6 +140,7 @@ def collect_node_info(
         core_speed=speed * share.thread_speed,
         gpus=gpus.get_info(),
         cuda=gpus.get_cuda_version(),
+        device=detect_device(bool(gpus.get_info()), platform.system(), platform.machine()),
         site=site,
         pools=pools,
         dedicated=dedicated,

@@ -95,6 +95,8 @@ def apply_policy(maximum: Capacity, info: NodeInfo, policy: Policy, total_memory
     cpu = replace(maximum.cpu, fraction=fraction, threads=threads)
     memory = min(maximum.memory, int(total_memory * policy.memory / 100))
     gpus = math.floor(len(info.gpus) * policy.gpu / 100)
+    shares_gpu = gpus > 0 or policy.gpu >= 100  # An Apple GPU is not in `info.gpus`, and counts as one.
+    info = info if shares_gpu else replace(info, device="cpu")
     core_speed = info.core_speed * cpu.thread_speed / maximum.cpu.thread_speed
     return (
         Capacity(cpu, memory, gpus if gpus < len(info.gpus) else None),

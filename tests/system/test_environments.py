@@ -66,7 +66,7 @@ def run_cells(harness: MeshHarness, python: Path, tmp_path: Path) -> Callable[..
 
 
 def test_collections_run_on_bare_nodes(run_cells):
-    assert subprocess.run([base_python(), "-c", "import numpy"], capture_output=True, check=False).returncode == 1
+    assert subprocess.run([base_python(), "-c", "import pandas"], capture_output=True, check=False).returncode == 1
     run_cells(
         """
         import dask.array as da, dask.dataframe as dd, pandas as pd

@@ -48,6 +48,6 @@ async def test_other_python_version(tmp_path):
 
 
 def test_base_python_has_no_extras():
-    script = "import computemesh, distributed, importlib.util as u; print(u.find_spec('numpy'), computemesh.__file__)"
+    script = "import computemesh, distributed, importlib.util as u; print(u.find_spec('pandas'), computemesh.__file__)"
     output = subprocess.check_output([base_python(), "-I", "-c", script], text=True)
     assert output.startswith(f"None {base_python().parent.parent}")
