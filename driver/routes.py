@@ -21,6 +21,7 @@ from computemesh.driver.api.events import AuditHandler, EventsHandler
 from computemesh.driver.api.feed import FeedSocket
 from computemesh.driver.api.install import InstallScriptHandler, UpgradeHandler, WheelHandler
 from computemesh.driver.api.libraries import (
+    EnvironmentHandler,
     EnvironmentsHandler,
     LibrariesHandler,
     LibraryActionHandler,
@@ -28,13 +29,17 @@ from computemesh.driver.api.libraries import (
 )
 from computemesh.driver.api.metrics import MetricsHandler
 from computemesh.driver.api.nodes import (
-    NodeActionHandler,
+    CordonHandler,
+    DrainHandler,
+    LabelHandler,
     NodeDetailsHandler,
     NodeHandler,
     NodesHandler,
     OwnerActionHandler,
     PoolsHandler,
+    WakeHandler,
 )
+from computemesh.driver.api.openapi import OpenApiHandler
 from computemesh.driver.api.plots import DaskPlotHandler, DaskPlotSocket, DriverPlotTickets, PlotListHandler
 from computemesh.driver.api.quotas import QuotasHandler
 from computemesh.driver.api.savings import SavingsHandler
@@ -56,7 +61,6 @@ from computemesh.driver.dashboard.page import page_routes
 from computemesh.protocol.dashboard import (
     DETAIL_KINDS,
     LIBRARY_ACTIONS,
-    NODE_ACTIONS,
     OWNER_ACTIONS,
     STOP_CLUSTER,
     TASK_ACTIONS,
@@ -72,6 +76,7 @@ def create_api_application(driver: Driver, endpoint: DashboardEndpoint | None) -
     events, nodes, clusters = driver.events, driver.nodes, {"clusters": driver.clusters}
     environments = {"environments": driver.environments, "libraries": driver.libraries}
     routes: list[Route] = [
+        (r"/v1/openapi.json", OpenApiHandler, {}),
         (r"/v1/enroll", EnrollHandler, {}),
         (r"/v1/enrol", OutdatedEnrollHandler, {}),
         (r"/v1/renew", RenewHandler, {}),
@@ -100,7 +105,7 @@ def create_api_application(driver: Driver, endpoint: DashboardEndpoint | None) -
         (r"/v1/savings", SavingsHandler, {"usage": driver.usage, "prices": driver.prices}),
         (r"/v1/upgrade", UpgradeHandler, {"upgrades": driver.upgrades}),
         (r"/v1/environments", EnvironmentsHandler, environments),
-        (r"/v1/environments/([^/]+)", EnvironmentsHandler, environments),
+        (r"/v1/environments/([^/]+)", EnvironmentHandler, environments),
         (r"/v1/environments/([^/]+)/use", UseEnvironmentHandler, environments),
         (r"/v1/libraries", LibrariesHandler, environments),
         (r"/v1/wheels", MissingWheelsHandler, {"wheels": driver.wheels}),
@@ -132,14 +137,13 @@ def create_dashboard_application(driver: Driver) -> web.Application:
 
 def _build_browser_routes(driver: Driver) -> list[Route]:
     routes = _with_arguments(_build_shared_routes(driver, "/ui", "/ui/v1"), auth=driver.auth, use_session=True)
-    return [*routes, *page_routes(driver.auth.sessions, driver.auth.sign_in)]
+    return [*routes, *page_routes(driver.auth.sessions, driver.auth)]
 
 
 def _build_shared_routes(driver: Driver, root: str, api_root: str) -> list[Route]:
     """Return the routes that are available both with a client certificate and with a browser session."""
     events, nodes = {"events": driver.events}, {"nodes": driver.nodes}
     clusters, processes = {"clusters": driver.clusters}, {"processes": driver.processes}
-    node_actions = {"wake_on_lan": driver.wake_on_lan, "allocations": driver.allocations}
     libraries = {"environments": driver.environments, "libraries": driver.libraries}
     plots = clusters | {"tickets": DriverPlotTickets()}
     return [
@@ -147,7 +151,10 @@ def _build_shared_routes(driver: Driver, root: str, api_root: str) -> list[Route
         (rf"{root}/{PLOT_LIST_ROUTE}", PlotListHandler, plots),
         (rf"{root}/{PLOT_PAGE_ROUTE}", DaskPlotHandler, plots),
         (rf"{root}/{PLOT_SOCKET_ROUTE}", DaskPlotSocket, plots | events),
-        (rf"{api_root}/nodes/([^/]+)/({'|'.join(NODE_ACTIONS)})", NodeActionHandler, nodes | node_actions),
+        (rf"{api_root}/nodes/([^/]+)/(cordon|uncordon)", CordonHandler, nodes),
+        (rf"{api_root}/nodes/([^/]+)/drain", DrainHandler, {"allocations": driver.allocations}),
+        (rf"{api_root}/nodes/([^/]+)/label", LabelHandler, nodes),
+        (rf"{api_root}/nodes/([^/]+)/wake", WakeHandler, {"wake_on_lan": driver.wake_on_lan}),
         (rf"{api_root}/nodes/([^/]+)/({'|'.join(OWNER_ACTIONS)})", OwnerActionHandler, nodes | events | processes),
         # The first matching route is used.
         (rf"{api_root}/migrate", MigrateHandler, clusters),

@@ -1,12 +1,15 @@
-"""Parse and format driver addresses."""
+"""Parse and format driver addresses, and match IP addresses against networks."""
 
 from __future__ import annotations
 
 import ipaddress
+from collections.abc import Iterable
 
 from computemesh.exceptions import DriverError
 
 DEFAULT_PORT = 8790
+
+Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 
 
 def parse_address(address: str) -> tuple[str, int]:
@@ -41,3 +44,25 @@ def is_loopback(address: str) -> bool:
         return ipaddress.ip_address(host).is_loopback
     except ValueError:
         return host == "localhost"
+
+
+def parse_networks(networks: Iterable[str]) -> tuple[Network, ...]:
+    """Parse networks in CIDR notation, or single addresses. Raises `ValueError` if one is invalid."""
+    parsed = []
+    for network in networks:
+        try:
+            parsed.append(ipaddress.ip_network(network, strict=False))
+        except ValueError:
+            raise ValueError(f"Invalid network {network!r:.100}. Use CIDR notation such as 10.0.0.0/8.") from None
+    return tuple(parsed)
+
+
+def is_in_networks(address: str, networks: Iterable[Network]) -> bool:
+    """Return whether an IP address is in one of `networks`."""
+    ip = _parse_ip(address)
+    return any(ip in network for network in networks)
+
+
+def _parse_ip(address: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
+    ip = ipaddress.ip_address(address.partition("%")[0])  # without the IPv6 zone, as in fe80::1%eth0
+    return (ip.ipv4_mapped or ip) if isinstance(ip, ipaddress.IPv6Address) else ip

@@ -7,11 +7,11 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import lru_cache
-from typing import Any
+from typing import Any, Literal
 
 from computemesh.driver.accounting.usage import HOUR, Usage, UsageKey
 
-GROUPINGS = ("node", "pool", "site", "day", "user")
+Grouping = Literal["node", "pool", "site", "day", "user"]
 DAY_SECONDS = 86400.0
 
 

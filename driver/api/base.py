@@ -1,11 +1,10 @@
-"""Base classes of the HTTP handlers: JSON bodies, error responses and authentication."""
+"""Base classes of the HTTP handlers: JSON responses, error responses and authentication."""
 
 from __future__ import annotations
 
 import asyncio
 import json
 from collections import Counter
-from functools import cached_property
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, ClassVar
 from weakref import WeakValueDictionary
@@ -13,10 +12,11 @@ from weakref import WeakValueDictionary
 from tornado import web
 from tornado.httputil import HTTPServerRequest
 
+from computemesh.driver.api.validation import check_value
 from computemesh.driver.auth.sessions import SessionStore
 from computemesh.driver.state.caller import Caller, set_caller
 from computemesh.exceptions import AuthenticationError, ComputeMeshError, RequestRejectedError
-from computemesh.protocol.codec import estimate_values
+from computemesh.protocol.codec import to_builtins
 from computemesh.security.certificates import Peer, Role, parse_peer
 
 if TYPE_CHECKING:
@@ -26,7 +26,6 @@ MEMBER_ROLES = frozenset({Role.NODE, Role.USER, Role.ADMIN, Role.DRIVER})
 USER_ROLES = frozenset({Role.USER, Role.ADMIN})
 ADMIN_ROLES = frozenset({Role.ADMIN})
 MAX_BODY_SIZE = 8 * 2**20
-MAX_JSON_VALUES = 200_000
 MAX_PENDING_SIZE = 256 * 2**20
 """Bytes for the requests of one caller that are being handled. A request can outlive its connection."""
 REQUEST_SIZE = 2**18
@@ -44,43 +43,17 @@ class JsonHandler(web.RequestHandler):
         """Attribute the records of this request to its source address."""
         set_caller(Caller(address=self.request.remote_ip or ""))
 
-    def json_body(self) -> dict[str, Any]:
-        """Return the request body, which must be empty or a JSON object."""
-        return self._json_body
-
-    @cached_property
-    def _json_body(self) -> dict[str, Any]:
-        data = self.request.body or b"{}"
-        if estimate_values(data) > MAX_JSON_VALUES:
-            raise RequestRejectedError(f"The request body has more than {MAX_JSON_VALUES:,} values. Send fewer.", 413)
-        try:
-            body = json.loads(data)
-        except (ValueError, RecursionError) as error:
-            raise RequestRejectedError(f"The request body is not JSON ({error}).") from None
-        if not isinstance(body, dict):
-            raise RequestRejectedError("The request body must be a JSON object.")
-        return body
-
-    def get_string_field(self, name: str) -> str:
-        """Return a required, non-empty string from the request body."""
-        value = self.json_body().get(name)
-        if not isinstance(value, str) or not value:
-            raise RequestRejectedError(f"The field {name!r} must be a non-empty string.")
-        return value
-
-    def get_int_argument(self, name: str, default: int, maximum: int | None = None) -> int:
-        """Return a non-negative integer from the query string."""
-        value = self.get_query_argument(name, str(default))
-        if not value.isdecimal() or (maximum is not None and int(value) > maximum):
-            expected = "a non-negative integer" if maximum is None else f"an integer from 0 to {maximum}"
-            raise RequestRejectedError(f"Invalid {name}={value}. Use {expected}.")
-        return int(value)
+    def decode_argument(self, value: bytes, name: str | None = None) -> str:
+        """Decode and check a path or query argument."""
+        text = value.decode(errors="surrogateescape")
+        check_value(text, (name or "path",))
+        return text
 
     def write_json(self, data: object, status: int = 200) -> None:
-        """Finish the response with `data` as JSON."""
+        """Finish the response with `data` as JSON. It can contain models."""
         self.set_status(status)
         self.set_header("content-type", "application/json")
-        self.finish(json.dumps(data))
+        self.finish(json.dumps(data, default=to_builtins))
 
     def write_error(self, status_code: int, **kwargs: Any) -> None:
         """Respond with ``{"error": message}``."""

@@ -2,10 +2,29 @@
 
 from __future__ import annotations
 
+from typing import Any
+
+from msgspec import Struct
+
 from computemesh.driver.agents import AgentService
 from computemesh.driver.api.base import ADMIN_ROLES, MEMBER_ROLES, ApiHandler
+from computemesh.driver.api.operations import operation
+from computemesh.driver.api.validation import NonEmpty
+from computemesh.driver.auth.enrollment import EnrollmentRequest
 from computemesh.driver.clusters.service import ClusterService
 from computemesh.exceptions import RequestRejectedError
+
+
+class RenewalRequest(Struct):
+    """A certificate signing request, as PEM text."""
+
+    request: NonEmpty
+
+
+class RevocationRequest(Struct):
+    """The node or user to revoke."""
+
+    name: NonEmpty
 
 
 class EnrollHandler(ApiHandler):
@@ -13,9 +32,10 @@ class EnrollHandler(ApiHandler):
 
     allowed_roles = None  # Allows anonymous access.
 
-    def post(self) -> None:
+    @operation()
+    def post(self, *, body: EnrollmentRequest) -> dict[str, str]:
         """Exchange a token for a certificate."""
-        self.write_json(self.auth.enroll(self.json_body(), self.remote_ip))
+        return self.auth.enroll(body, self.remote_ip)
 
 
 class OutdatedEnrollHandler(ApiHandler):
@@ -23,6 +43,7 @@ class OutdatedEnrollHandler(ApiHandler):
 
     allowed_roles = None
 
+    @operation(status=426)
     def post(self) -> None:
         """Tell the caller to upgrade. An unknown path would ask for a certificate instead."""
         raise RequestRejectedError(
@@ -36,9 +57,10 @@ class RenewHandler(ApiHandler):
 
     allowed_roles = MEMBER_ROLES
 
-    def post(self) -> None:
+    @operation()
+    def post(self, *, body: RenewalRequest) -> dict[str, str]:
         """Issue a new certificate with the caller's role and name."""
-        self.write_json(self.auth.renew(self.peer, self.get_string_field("request"), self.remote_ip))
+        return self.auth.renew(self.peer, body.request, self.remote_ip)
 
 
 class RevokeHandler(ApiHandler):
@@ -48,10 +70,11 @@ class RevokeHandler(ApiHandler):
     agents: AgentService
     clusters: ClusterService
 
-    def post(self) -> None:
+    @operation()
+    def post(self, *, body: RevocationRequest) -> dict[str, Any]:
         """Revoke the credentials of a node or user, close its connections and stop its clusters."""
-        name = str(self.json_body().get("name", ""))
+        name = body.name
         serials = self.auth.revoke(name, self.peer.name)
         self.agents.remove_from_mesh(name)
         self.clusters.revoke(name)
-        self.write_json({"revoked": name, "certificates": len(serials)})
+        return {"revoked": name, "certificates": len(serials)}

@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
+from msgspec import Meta
+
 from computemesh.driver.api.base import ApiHandler
+from computemesh.driver.api.operations import operation
+from computemesh.driver.api.validation import NonNegative
 from computemesh.driver.clusters.cluster import MAX_LOG_LINES
 from computemesh.driver.clusters.service import ClusterService
 from computemesh.exceptions import RequestRejectedError
-from computemesh.models.clusters import ClusterOptions, ClusterRequest
-from computemesh.protocol.codec import from_builtins, to_builtins
+from computemesh.models.clusters import ClusterCredentials, ClusterInfo, ClusterOptions, ClusterRequest
 from computemesh.security.certificates import Role
 
 MAX_WAIT_MILLISECONDS = 60_000
@@ -18,15 +23,16 @@ class ClustersHandler(ApiHandler):
 
     clusters: ClusterService
 
-    def get(self) -> None:
+    @operation()
+    def get(self) -> list[ClusterInfo]:
         """List the caller's clusters, or all clusters for an administrator."""
         user = None if self.peer.role is Role.ADMIN else self.peer.name
-        self.write_json([to_builtins(cluster.describe()) for cluster in self.clusters.list(user)])
+        return [cluster.describe() for cluster in self.clusters.list(user)]
 
-    def post(self) -> None:
+    @operation()
+    def post(self, *, body: ClusterRequest) -> ClusterInfo:
         """Start a cluster, or return the caller's cluster that matches the `ClusterRequest`."""
-        cluster = self.clusters.start(self.peer.name, from_builtins(self.json_body(), ClusterRequest))
-        self.write_json(to_builtins(cluster.describe()))
+        return self.clusters.start(self.peer.name, body).describe()
 
 
 class ClusterHandler(ApiHandler):
@@ -34,16 +40,17 @@ class ClusterHandler(ApiHandler):
 
     clusters: ClusterService
 
-    async def get(self, name: str) -> None:
+    @operation()
+    async def get(self, name: str, *, wait: Annotated[int, Meta(ge=0, le=MAX_WAIT_MILLISECONDS)] = 0) -> ClusterInfo:
         """Return a cluster. Wait up to ``wait`` milliseconds while its scheduler starts or installs packages."""
-        wait = self.get_int_argument("wait", 0, MAX_WAIT_MILLISECONDS)
         await self.clusters.get(name, self.peer).wait_until_settled(wait / 1000)
-        self.write_json(to_builtins(self.clusters.get(name, self.peer).describe()))
+        return self.clusters.get(name, self.peer).describe()
 
-    def delete(self, name: str) -> None:
+    @operation()
+    def delete(self, name: str) -> dict[str, str]:
         """Stop a cluster."""
         self.clusters.stop(self.clusters.get(name, self.peer), f"{self.peer.name} requested it")
-        self.write_json({"stopped": name})
+        return {"stopped": name}
 
 
 class ClusterLogsHandler(ApiHandler):
@@ -51,10 +58,10 @@ class ClusterLogsHandler(ApiHandler):
 
     clusters: ClusterService
 
-    def get(self, name: str) -> None:
+    @operation()
+    def get(self, name: str, *, count: NonNegative = 200) -> list[str]:
         """Return the last ``count`` lines of the scheduler's log."""
-        count = min(self.get_int_argument("count", 200), MAX_LOG_LINES)
-        self.write_json(self.clusters.get(name, self.peer).get_logs(count))
+        return self.clusters.get(name, self.peer).get_logs(min(count, MAX_LOG_LINES))
 
 
 class ClusterOptionsHandler(ApiHandler):
@@ -62,11 +69,12 @@ class ClusterOptionsHandler(ApiHandler):
 
     clusters: ClusterService
 
-    def post(self, name: str) -> None:
+    @operation()
+    def post(self, name: str, *, body: ClusterOptions) -> ClusterInfo:
         """Replace the `ClusterOptions`."""
         cluster = self.clusters.get(name, self.peer)
-        self.clusters.configure(cluster, from_builtins(self.json_body(), ClusterOptions))
-        self.write_json(to_builtins(cluster.describe()))
+        self.clusters.configure(cluster, body)
+        return cluster.describe()
 
 
 class ClusterCredentialsHandler(ApiHandler):
@@ -74,9 +82,10 @@ class ClusterCredentialsHandler(ApiHandler):
 
     clusters: ClusterService
 
-    def post(self, name: str) -> None:
+    @operation()
+    def post(self, name: str) -> ClusterCredentials:
         """Issue a client certificate. Even an administrator gets none for another user's cluster."""
         cluster = self.clusters.get(name, self.peer)
         if cluster.user != self.peer.name:
             raise RequestRejectedError(f"Only {cluster.user} can connect to cluster {name}.", 403)
-        self.write_json(to_builtins(cluster.issue_credentials(Role.USER, cluster.user, self.requested_host)))
+        return cluster.issue_credentials(Role.USER, cluster.user, self.requested_host)

@@ -6,9 +6,13 @@ import asyncio
 import json
 import time
 from collections.abc import Iterable
-from typing import Any
+from typing import Annotated, Any
+
+from msgspec import Meta
 
 from computemesh.driver.api.base import ADMIN_ROLES, ApiHandler
+from computemesh.driver.api.operations import operation
+from computemesh.driver.api.validation import NonNegative
 from computemesh.driver.state.event_kinds import AUDIT_ONLY_KINDS, KNOWN_KINDS
 from computemesh.driver.state.event_log import EventLog
 from computemesh.driver.state.journal import RecordFilter
@@ -21,6 +25,9 @@ from computemesh.utils.time import parse_duration
 MAX_COUNT = 10_000  # events per request
 MAX_BACKLOG = 1000
 """A streaming client is disconnected when it is this many events behind."""
+JSON_LINES = "application/x-ndjson"
+
+Count = Annotated[int, Meta(ge=0, le=MAX_COUNT)]
 
 
 class EventsHandler(ApiHandler):
@@ -29,10 +36,10 @@ class EventsHandler(ApiHandler):
     events: EventLog
     _streaming = False
 
-    async def get(self) -> None:
+    @operation(response=list[dict[str, Any]], produces=(JSON_LINES,))
+    async def get(self, *, node: str = "", count: Count = 100, follow: bool = False) -> None:
         """List the newest events. With ``follow=1``, stream them and all later events as JSON lines."""
-        node, count = self.get_query_argument("node", ""), self.get_int_argument("count", 100, MAX_COUNT)
-        if self.get_query_argument("follow", "") == "1":
+        if follow:
             await self._stream(count, node)
         else:
             self.write_json(await _search(self, count, RecordFilter(node=node)))
@@ -59,7 +66,7 @@ class EventsHandler(ApiHandler):
 
         self._streaming = True
         self._wakeup = asyncio.Event()
-        self.set_header("content-type", "application/x-ndjson")
+        self.set_header("content-type", JSON_LINES)
         unsubscribe = self.events.subscribe(on_record)
         try:
             # Records that are written during the query arrive through the subscription.
@@ -83,21 +90,30 @@ class AuditHandler(ApiHandler):
     allowed_roles = ADMIN_ROLES
     events: EventLog
 
-    async def get(self) -> None:
+    @operation()
+    async def get(
+        self,
+        *,
+        user: str = "",
+        node: str = "",
+        kind: str = "",
+        since: str = "",
+        before: NonNegative = 0,
+        count: Count = 100,
+    ) -> list[dict[str, Any]]:
         """List the newest ``count`` events that match ``user``, ``node``, ``kind`` and the duration ``since``.
 
         To get the previous page, set ``before`` to the sequence number of the first event.
         """
-        user, node, kind, since = (self.get_query_argument(name, "") for name in ("user", "node", "kind", "since"))
         if kind and kind not in KNOWN_KINDS:
             raise RequestRejectedError(f"Unknown event kind {kind!r}. Use one of {', '.join(sorted(KNOWN_KINDS))}.")
         try:
             start = time.time() - parse_duration(since) if since else 0.0
         except ValueError:
-            raise RequestRejectedError(f"Invalid since={since}. Use a duration such as 30min, 24h or 7d.") from None
-        selection = RecordFilter(node, user, kind, start, self.get_int_argument("before", 0, 2**63 - 1), audit=True)
-        count = self.get_int_argument("count", 100, MAX_COUNT)
-        self.write_json(await _search(self, count, selection))
+            raise RequestRejectedError(
+                f"Invalid since={since!r:.100}. Use a duration such as 30min, 24h or 7d."
+            ) from None
+        return await _search(self, count, RecordFilter(node, user, kind, start, before, audit=True))
 
 
 async def _search(handler: EventsHandler | AuditHandler, count: int, selection: RecordFilter) -> list[dict[str, Any]]:

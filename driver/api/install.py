@@ -6,11 +6,21 @@ The script and the wheel are public, because a new machine has no certificate. T
 from __future__ import annotations
 
 import time
+from typing import Annotated, Any
+
+from msgspec import Meta, Struct
 
 from computemesh.driver.api.base import ADMIN_ROLES, ApiHandler, get_certificate_peer
+from computemesh.driver.api.operations import BINARY, operation
 from computemesh.driver.deploy.installer import InstallerService
 from computemesh.driver.deploy.rolling_upgrade import UpgradeService
-from computemesh.exceptions import RequestRejectedError
+
+
+class UpgradeRequest(Struct, forbid_unknown_fields=True):
+    """The nodes to upgrade, and how many of them may be unavailable at the same time."""
+
+    nodes: tuple[str, ...] = ()
+    max_unavailable: Annotated[int, Meta(ge=1)] = 1
 
 
 class InstallScriptHandler(ApiHandler):
@@ -19,6 +29,7 @@ class InstallScriptHandler(ApiHandler):
     allowed_roles = None
     installer: InstallerService
 
+    @operation(produces=("text/x-shellscript",))
     async def get(self) -> None:
         """Return the shell script that installs ComputeMesh."""
         self.installer.check_rate_limit(self.remote_ip, time.monotonic())
@@ -32,12 +43,13 @@ class WheelHandler(ApiHandler):
     allowed_roles = None
     installer: InstallerService
 
+    @operation(produces=(BINARY,))
     async def get(self, filename: str) -> None:
         """Return the wheel of the driver's version."""
         # Enrolled nodes are exempt, because many nodes behind one address can upgrade at the same time.
         if get_certificate_peer(self.request) is None:
             self.installer.check_rate_limit(self.remote_ip, time.monotonic())
-        self.set_header("content-type", "application/octet-stream")
+        self.set_header("content-type", BINARY)
         self.finish(await self.installer.file(filename))
 
 
@@ -47,12 +59,7 @@ class UpgradeHandler(ApiHandler):
     allowed_roles = ADMIN_ROLES
     upgrades: UpgradeService
 
-    def post(self) -> None:
+    @operation()
+    def post(self, *, body: UpgradeRequest) -> dict[str, Any]:
         """Start a rolling upgrade of ``nodes``, by default of all nodes."""
-        body = self.json_body()
-        nodes, max_unavailable = body.get("nodes", []), body.get("max_unavailable", 1)
-        if not isinstance(max_unavailable, int) or max_unavailable < 1 or not isinstance(nodes, list):
-            raise RequestRejectedError(
-                f"'nodes' must be a list and 'max_unavailable' at least 1, but got {nodes!r} and {max_unavailable!r}."
-            )
-        self.write_json(self.upgrades.start([str(name) for name in nodes], max_unavailable))
+        return self.upgrades.start(list(body.nodes), body.max_unavailable)

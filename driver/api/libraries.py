@@ -3,38 +3,61 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from typing import Any
+
+from msgspec import Struct
 
 from computemesh.driver.api.base import ADMIN_ROLES, ApiHandler
+from computemesh.driver.api.operations import operation
 from computemesh.driver.environments.libraries import LibraryRequest, LibraryService
 from computemesh.driver.environments.named import NamedEnvironments
 from computemesh.models.environment import EnvironmentSpec
-from computemesh.models.libraries import EnvironmentSummary, LibraryOverview, NamedEnvironment
-from computemesh.protocol.codec import from_builtins, to_builtins
+from computemesh.models.libraries import EnvironmentSummary, LibraryOverview, NamedEnvironment, Rollout
+from computemesh.protocol.codec import to_builtins
 
 DASHBOARD_NODES = 200
 """Number of nodes that the dashboard lists. Failed nodes come first."""
 
 
+class EnvironmentRequest(Struct):
+    """An environment to store. `shared` makes it available to all users, and `replace` allows overwriting."""
+
+    spec: EnvironmentSpec
+    shared: bool = False
+    replace: bool = False
+
+
 class EnvironmentsHandler(ApiHandler):
-    """``/v1/environments`` and ``/v1/environments/NAME``."""
+    """``/v1/environments``."""
 
     environments: NamedEnvironments
 
-    def get(self, name: str = "") -> None:
-        """Return one environment, or list the caller's and the shared ones."""
-        user = self.peer.name
-        self.write_json(to_builtins(self.environments.get(user, name) if name else self.environments.get_all(user)))
+    @operation()
+    def get(self) -> list[NamedEnvironment]:
+        """List the caller's environments and the shared ones."""
+        return self.environments.get_all(self.peer.name)
 
-    def post(self, name: str = "") -> None:
-        """Store the ``spec`` in the body. The flags ``shared`` and ``replace`` are optional."""
-        body = self.json_body()
-        request = from_builtins({**body, "name": name}, NamedEnvironment)
-        self.write_json(to_builtins(self.environments.create(self.peer, request, body.get("replace") is True)))
 
-    def delete(self, name: str = "") -> None:
-        """Remove the caller's environment, or with ``?shared=1`` the shared one."""
-        self.environments.remove(self.peer, name, bool(self.get_int_argument("shared", 0, 1)))
-        self.write_json({"removed": name})
+class EnvironmentHandler(ApiHandler):
+    """``/v1/environments/NAME``."""
+
+    environments: NamedEnvironments
+
+    @operation()
+    def get(self, name: str) -> NamedEnvironment:
+        """Return an environment."""
+        return self.environments.get(self.peer.name, name)
+
+    @operation()
+    def post(self, name: str, *, body: EnvironmentRequest) -> NamedEnvironment:
+        """Store an environment."""
+        return self.environments.create(self.peer, NamedEnvironment(name, body.spec, body.shared), body.replace)
+
+    @operation()
+    def delete(self, name: str, *, shared: bool = False) -> dict[str, str]:
+        """Remove the caller's environment, or with ``shared=1`` the shared one."""
+        self.environments.remove(self.peer, name, shared)
+        return {"removed": name}
 
 
 class UseEnvironmentHandler(ApiHandler):
@@ -42,9 +65,10 @@ class UseEnvironmentHandler(ApiHandler):
 
     environments: NamedEnvironments
 
-    async def post(self, name: str) -> None:
+    @operation()
+    async def post(self, name: str) -> NamedEnvironment:
         """Return an environment with which the caller can start a cluster."""
-        self.write_json(to_builtins(await self.environments.use(self.peer.name, name)))
+        return await self.environments.use(self.peer.name, name)
 
 
 class LibrariesHandler(ApiHandler):
@@ -53,16 +77,18 @@ class LibrariesHandler(ApiHandler):
     libraries: LibraryService
     environments: NamedEnvironments
 
-    async def get(self) -> None:
+    @operation()
+    async def get(self) -> LibraryOverview:
         """Return the `LibraryOverview`."""
-        self.write_json(to_builtins(await self._describe()))
+        return await self._describe()
 
-    async def post(self) -> None:
+    @operation()
+    async def post(self) -> dict[str, Any]:
         """Return the `LibraryOverview` with shortened lists of nodes, and with their full lengths as ``node_count``."""
         overview = await self._describe()
         packages = [{**to_builtins(item.package), "node_count": len(item.nodes)} for item in overview.packages]
         shortened = to_builtins(replace(overview, nodes=overview.nodes[:DASHBOARD_NODES], packages=()))
-        self.write_json({**shortened, "packages": packages, "node_count": len(overview.nodes)})
+        return {**shortened, "packages": packages, "node_count": len(overview.nodes)}
 
     async def _describe(self) -> LibraryOverview:
         user, records = self.peer.name, self.libraries.events.state.clusters.values()
@@ -78,10 +104,11 @@ class LibraryActionHandler(ApiHandler):
     allowed_roles = ADMIN_ROLES
     libraries: LibraryService
 
-    def post(self, action: str) -> None:
+    @operation()
+    def post(self, action: str, *, body: LibraryRequest) -> list[Rollout]:
         """Apply a `LibraryRequest`, and return the added or removed rollouts. This does not wait for the nodes."""
         apply = self.libraries.install if action == "install-library" else self.libraries.uninstall
-        self.write_json(to_builtins(apply(from_builtins(self.json_body(), LibraryRequest), self.peer.name)))
+        return apply(body, self.peer.name)
 
 
 def _summarize(name: str, kind: str, spec: EnvironmentSpec) -> EnvironmentSummary:

@@ -13,6 +13,7 @@ from prometheus_client.registry import Collector
 
 from computemesh.driver.accounting.usage import Usage, UsageStore
 from computemesh.driver.api.base import ApiHandler
+from computemesh.driver.api.operations import operation
 from computemesh.driver.clusters.service import ClusterService
 from computemesh.driver.dashboard.queries import Query
 from computemesh.driver.dashboard.responses import Metrics
@@ -52,6 +53,7 @@ class MetricsHandler(ApiHandler):
     clusters: ClusterService
     usage: UsageStore
 
+    @operation(produces=("text/plain",))
     async def get(self) -> None:
         """Return the metrics of the mesh, and Dask's metrics of each scheduler that responds."""
         clusters, nodes = self.clusters.list(), self.nodes.get_all()

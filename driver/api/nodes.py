@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import Any
+from typing import Annotated, Any
+
+from msgspec import Meta, Struct
 
 from computemesh.driver.allocation.service import AllocationService
 from computemesh.driver.api.base import ADMIN_ROLES, ApiHandler
 from computemesh.driver.api.events import serialize_events
+from computemesh.driver.api.operations import operation
+from computemesh.driver.api.validation import NonEmpty
 from computemesh.driver.nodes.processes import ProcessService
 from computemesh.driver.nodes.registry import add_node_details
 from computemesh.driver.nodes.service import NodeService
@@ -19,6 +23,25 @@ from computemesh.security.certificates import Role
 
 MAX_DRAIN_TIMEOUT = 3600.0
 MAX_NODE_EVENTS = 20
+
+
+class NodeDetailsRequest(Struct):
+    """The node to describe."""
+
+    name: NonEmpty
+
+
+class DrainRequest(Struct):
+    """The seconds to wait until the node is empty."""
+
+    timeout: Annotated[float, Meta(gt=0, le=MAX_DRAIN_TIMEOUT)] = MAX_DRAIN_TIMEOUT
+
+
+class LabelRequest(Struct):
+    """A node's site and assigned pools. Null keeps a value, and an empty site clears it."""
+
+    site: str | None = None
+    pools: tuple[NonEmpty, ...] | None = None
 
 
 class NodeQueryHandler(ApiHandler):
@@ -40,9 +63,10 @@ class NodeQueryHandler(ApiHandler):
 class NodesHandler(NodeQueryHandler):
     """``/v1/nodes``."""
 
-    def get(self) -> None:
+    @operation()
+    def get(self) -> list[dict[str, Any]]:
         """List the nodes with their scores and unschedulable reasons."""
-        self.write_json([self.add_allocations(node) for node in self.nodes.describe_all()])
+        return [self.add_allocations(node) for node in self.nodes.describe_all()]
 
 
 class PoolsHandler(ApiHandler):
@@ -50,9 +74,10 @@ class PoolsHandler(ApiHandler):
 
     nodes: NodeService
 
-    def get(self) -> None:
+    @operation()
+    def get(self) -> list[dict[str, Any]]:
         """List the pools."""
-        self.write_json(self.nodes.describe_pools())
+        return self.nodes.describe_pools()
 
 
 class NodeHandler(NodeQueryHandler):
@@ -60,11 +85,12 @@ class NodeHandler(NodeQueryHandler):
 
     events: EventLog
 
-    def get(self, name: str) -> None:
+    @operation()
+    def get(self, name: str) -> dict[str, Any]:
         """Return a node with its packages, metrics history and recent events."""
         enrolled, runtime = self.nodes.get_enrolled(name), self.nodes.registry.runtime(name)
         events = serialize_events(self.events.newest(MAX_NODE_EVENTS, name), self.peer)
-        self.write_json(add_node_details(self.add_allocations(self.nodes.describe(name)), enrolled, runtime, events))
+        return add_node_details(self.add_allocations(self.nodes.describe(name)), enrolled, runtime, events)
 
 
 class NodeDetailsHandler(ApiHandler):
@@ -72,12 +98,13 @@ class NodeDetailsHandler(ApiHandler):
 
     nodes: NodeService
 
-    def post(self) -> None:
+    @operation()
+    def post(self, *, body: NodeDetailsRequest) -> dict[str, Any]:
         """Return the node details that the dashboard feed omits, such as addresses, versions and packages."""
-        name = self.get_string_field("name")
+        name = body.name
         enrolled, runtime = self.nodes.get_enrolled(name), self.nodes.registry.runtime(name)
         info = self.nodes.get(name).info
-        details = {
+        return {
             "addresses": [runtime.address] if runtime.address else [],
             "owner": info.owner,
             "is_owner": bool(info.owner) and info.owner == self.peer.name,
@@ -96,42 +123,60 @@ class NodeDetailsHandler(ApiHandler):
             "packages": info.packages or {},
             "labels": {"site": enrolled.site, "pools": enrolled.pools},
         }
-        self.write_json(to_builtins(details))
 
 
-class NodeActionHandler(ApiHandler):
-    """``/v1/nodes/NAME/ACTION`` for administrators."""
+class CordonHandler(ApiHandler):
+    """``/v1/nodes/NAME/cordon`` and ``/v1/nodes/NAME/uncordon``."""
 
     allowed_roles = ADMIN_ROLES
     nodes: NodeService
+
+    @operation()
+    def post(self, name: str, action: str) -> dict[str, str]:
+        """Mark a node as unschedulable (``cordon``) or schedulable (``uncordon``)."""
+        (self.nodes.cordon if action == "cordon" else self.nodes.uncordon)(name, self.peer.name)
+        return {"node": name, "action": action}
+
+
+class DrainHandler(ApiHandler):
+    """``/v1/nodes/NAME/drain``."""
+
+    allowed_roles = ADMIN_ROLES
     allocations: AllocationService
+
+    @operation()
+    async def get(self, name: str) -> dict[str, Any]:
+        """Return the progress of a drain."""
+        return await self.allocations.get_drain_progress(name)
+
+    @operation()
+    async def post(self, name: str, *, body: DrainRequest) -> dict[str, Any]:
+        """Cordon a node, and move its tasks and results to other nodes."""
+        return await self.allocations.drain(name, body.timeout, self.peer.name)
+
+
+class LabelHandler(ApiHandler):
+    """``/v1/nodes/NAME/label``."""
+
+    allowed_roles = ADMIN_ROLES
+    nodes: NodeService
+
+    @operation()
+    def post(self, name: str, *, body: LabelRequest) -> dict[str, Any]:
+        """Assign a site or pools to a node."""
+        return self.nodes.label(name, body.site, body.pools, self.peer.name)
+
+
+class WakeHandler(ApiHandler):
+    """``/v1/nodes/NAME/wake``."""
+
+    allowed_roles = ADMIN_ROLES
     wake_on_lan: WakeOnLan
 
-    async def get(self, name: str, action: str) -> None:
-        """Return the progress of a drain."""
-        if action != "drain":
-            raise RequestRejectedError(f"GET is not supported for {action}. Use POST.", 405)
-        self.write_json(await self.allocations.get_drain_progress(name))
-
-    async def post(self, name: str, action: str) -> None:
-        """Cordon, uncordon, drain, label or wake a node."""
-        body, actor = self.json_body(), self.peer.name
-        response: dict[str, object] = {"node": name, "action": action}
-        match action:
-            case "cordon":
-                self.nodes.cordon(name, actor)
-            case "uncordon":
-                self.nodes.uncordon(name, actor)
-            case "drain":
-                timeout = body.get("timeout", MAX_DRAIN_TIMEOUT)
-                if not isinstance(timeout, int | float) or not 0 < timeout <= MAX_DRAIN_TIMEOUT:
-                    raise RequestRejectedError(f"Invalid timeout={timeout!r}. Use 1 to {MAX_DRAIN_TIMEOUT:g} seconds.")
-                response = await self.allocations.drain(name, timeout, actor)
-            case "label":
-                response = self.nodes.label(name, body.get("site"), body.get("pools"), actor)
-            case "wake":
-                response = {"node": name, "by": self.wake_on_lan.wake(name, f"requested by {actor}")}
-        self.write_json(response)
+    @operation()
+    def post(self, name: str) -> dict[str, Any]:
+        """Wake a sleeping node."""
+        return {"node": name, "by": self.wake_on_lan.wake(name, f"requested by {self.peer.name}")}
 
 
 class OwnerActionHandler(ApiHandler):
@@ -141,7 +186,8 @@ class OwnerActionHandler(ApiHandler):
     events: EventLog
     processes: ProcessService
 
-    async def post(self, name: str, action: str) -> None:
+    @operation()
+    async def post(self, name: str, action: str) -> dict[str, str]:
         """Pause or resume sharing of a node."""
         owner = self.nodes.get(name).info.owner
         if not owner or owner != self.peer.name:
@@ -150,4 +196,4 @@ class OwnerActionHandler(ApiHandler):
             )
         await self.processes.send_owner_command(name, action == "pause")
         self.events.record(f"node-{action}-requested", f"{owner} remotely {action}d sharing of {name}", name)
-        self.write_json({"node": name, "action": action})
+        return {"node": name, "action": action}

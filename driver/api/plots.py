@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from typing import ClassVar
+from typing import Any, ClassVar
 
-from computemesh.dashboard.bokeh_proxy import PlotServer, PlotSocket, PlotTickets, proxy_request
+from computemesh.dashboard.bokeh_proxy import CONTENT_TYPES, PlotServer, PlotSocket, PlotTickets, proxy_request
 from computemesh.driver.api.base import ApiHandler
+from computemesh.driver.api.operations import BINARY, operation
 from computemesh.driver.api.tasks import SchedulerProxyHandler
 from computemesh.driver.api.websockets import UserSocket
 from computemesh.driver.clusters.service import ClusterService
@@ -29,17 +30,18 @@ class PlotListHandler(SchedulerProxyHandler):
 
     tickets: DriverPlotTickets
 
-    async def get(self) -> None:
+    @operation()
+    async def get(self, *, cluster: str = "") -> dict[str, Any]:
         """List the plots of ``cluster``, by default the caller's newest one. A browser also gets a ticket."""
-        clusters = self.get_clusters()
-        if not self.get_query_argument("cluster", ""):
-            clusters = [cluster for cluster in clusters if cluster.user == self.peer.name]
+        clusters = self.get_clusters(cluster)
+        if not cluster:
+            clusters = [item for item in clusters if item.user == self.peer.name]
         if not clusters:
             raise RequestRejectedError("You have no running cluster. Run `mesh.connect()` to start one.", 404)
-        cluster = max(clusters, key=lambda cluster: cluster.describe().created_at)
-        names = (await PLOTS_QUERY.send(cluster, STARTUP_TIMEOUT)).plots
-        ticket = {"ticket": self.tickets.issue((self.peer, cluster.id))} if self.use_session else {}
-        self.write_json({"cluster": cluster.id, "user": cluster.user, "plots": names, **ticket})
+        newest = max(clusters, key=lambda item: item.describe().created_at)
+        names = (await PLOTS_QUERY.send(newest, STARTUP_TIMEOUT)).plots
+        ticket = {"ticket": self.tickets.issue((self.peer, newest.id))} if self.use_session else {}
+        return {"cluster": newest.id, "user": newest.user, "plots": names, **ticket}
 
 
 class PlotHandler(ApiHandler):
@@ -69,8 +71,9 @@ class PlotHandler(ApiHandler):
 class DaskPlotHandler(PlotHandler):
     """Serves plot pages and their static files."""
 
+    @operation(produces=(*CONTENT_TYPES.values(), BINARY))
     async def get(self, _cluster: str, path: str) -> None:
-        """Return a page or file."""
+        """Return a plot page or a static file. Below ``/ui``, a ticket replaces the cluster ID and the cookie."""
         server = await self.plots()
         async with self.caller_lock:
             await proxy_request(self, server, path)
@@ -80,6 +83,7 @@ class DaskPlotSocket(PlotSocket, UserSocket, PlotHandler):
     """Streams the updates of a plot."""
 
     plots = PlotHandler.plots
+    path_names = ("cluster", "plot")
     _instances: ClassVar[set[DaskPlotSocket]] = set()
 
     async def open(self, *args: str, **kwargs: str) -> None:

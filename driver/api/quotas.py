@@ -6,8 +6,11 @@ import time
 from dataclasses import fields
 from typing import TYPE_CHECKING
 
+from msgspec import UNSET, Struct, UnsetType
+
 from computemesh.driver.allocation.quotas import get_quotas
 from computemesh.driver.api.base import ApiHandler
+from computemesh.driver.api.operations import operation
 from computemesh.driver.state.event_log import EventLog
 from computemesh.exceptions import RequestRejectedError
 from computemesh.models.quota import DEFAULT_USER, Quota, QuotaInfo, QuotaOverrides
@@ -18,29 +21,41 @@ if TYPE_CHECKING:
     from computemesh.driver.clusters.service import ClusterService
 
 
+class QuotaChanges(Struct, forbid_unknown_fields=True):
+    """The fields of a quota to set. For a limit, null means unlimited."""
+
+    weight: float | UnsetType = UNSET
+    max_slots: int | UnsetType | None = UNSET
+    max_memory: int | UnsetType | None = UNSET
+    max_gpus: int | UnsetType | None = UNSET
+    max_clusters: int | UnsetType = UNSET
+    max_priority: int | UnsetType = UNSET
+
+
 class QuotasHandler(ApiHandler):
     """``/v1/quotas`` and ``/v1/quotas/USER``. A change without a user applies to the default quota."""
 
     events: EventLog
     clusters: ClusterService
 
-    def get(self, user: str = "") -> None:
+    @operation()
+    def get(self, user: str = "") -> QuotaInfo | list[QuotaInfo]:
         """Return one user's quota, or list the quotas that the caller may see."""
         is_admin = self.peer.role is Role.ADMIN
         if user:
             if user != self.peer.name:
                 self._require_admin("see the quota of another user")
                 self._require_known(user)
-            self.write_json(to_builtins(self._describe([user])[0]))
-            return
+            return self._describe([user])[0]
         users = [DEFAULT_USER, *sorted(self._list_users())] if is_admin else [self.peer.name]
-        self.write_json(to_builtins(self._describe(users)))
+        return self._describe(users)
 
-    def post(self, user: str = DEFAULT_USER) -> None:
+    @operation()
+    def post(self, user: str = DEFAULT_USER, *, body: QuotaChanges) -> QuotaInfo:
         """Set the fields in the body, and keep the others. For a limit, null means unlimited."""
         self._require_admin("change quotas")
         self._require_known(user)
-        changes = self.json_body()
+        changes = to_builtins(body)
         if not changes:
             raise RequestRejectedError("The request body must contain at least one field of the quota.")
         try:
@@ -48,26 +63,27 @@ class QuotasHandler(ApiHandler):
         except ValueError as error:
             raise RequestRejectedError(str(error)) from None
         summary = ", ".join(f"{name}={'unlimited' if value is None else value}" for name, value in changes.items())
-        self._save(user, self.events.state.quotas.get(user, {}) | changes, f"set {summary}")
+        return self._save(user, self.events.state.quotas.get(user, {}) | changes, f"set {summary}")
 
-    def delete(self, user: str = DEFAULT_USER) -> None:
+    @operation()
+    def delete(self, user: str = DEFAULT_USER, *, field: tuple[str, ...] = ()) -> QuotaInfo:
         """Restore the inherited values of the fields given as ``?field=NAME``, or of all fields."""
         self._require_admin("change quotas")
         self._require_known(user)
-        valid = [field.name for field in fields(Quota)]
-        names = self.get_query_arguments("field") or valid
+        valid = [item.name for item in fields(Quota)]
+        names = field or valid
         if unknown := [name for name in names if name not in valid]:
             raise RequestRejectedError(f"A quota has no field {unknown[0]!r}. The fields are {', '.join(valid)}.")
         current = self.events.state.quotas.get(user, {})
         remaining = {name: value for name, value in current.items() if name not in names}
-        self._save(user, remaining, f"unset {', '.join(name for name in current if name in names)}")
+        return self._save(user, remaining, f"unset {', '.join(name for name in current if name in names)}")
 
-    def _save(self, user: str, overrides: QuotaOverrides, change: str) -> None:
+    def _save(self, user: str, overrides: QuotaOverrides, change: str) -> QuotaInfo:
         if overrides != self.events.state.quotas.get(user, {}):
             subject = "the default quota" if user == DEFAULT_USER else f"the quota of {user}"
             text = f"{self.peer.name} changed {subject}: {change}."
             self.events.record("quota-updated", text, user=user, overrides=overrides)
-        self.write_json(to_builtins(self._describe([user])[0]))
+        return self._describe([user])[0]
 
     def _require_admin(self, action: str) -> None:
         if self.peer.role is not Role.ADMIN:

@@ -4,13 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import time
-from typing import Any
+from typing import Annotated, Any
 
-from computemesh.driver.accounting.savings import DAY_SECONDS, GROUPINGS, Prices, summarize, summarize_users
+from msgspec import Meta
+
+from computemesh.driver.accounting.savings import DAY_SECONDS, Grouping, Prices, summarize, summarize_users
 from computemesh.driver.accounting.usage import UsageStore
 from computemesh.driver.api.base import ApiHandler
-from computemesh.exceptions import RequestRejectedError
+from computemesh.driver.api.operations import operation
 from computemesh.security.certificates import Role
+
+MAX_DAYS = 36_500
 
 
 class SavingsHandler(ApiHandler):
@@ -19,18 +23,13 @@ class SavingsHandler(ApiHandler):
     usage: UsageStore
     prices: Prices
 
-    async def get(self) -> None:
+    @operation()
+    async def get(
+        self, *, days: Annotated[float, Meta(ge=0, le=MAX_DAYS)] = 30, by: Grouping = "node"
+    ) -> dict[str, Any]:
         """Return the usage and savings of the last ``days``, grouped ``by`` node, pool, site, day or user."""
-        days, by = self.get_query_argument("days", "30"), self.get_query_argument("by", "node")
-        try:
-            since = time.time() - DAY_SECONDS * float(days)
-        except ValueError:
-            since = -1.0  # rejected below
-        if not 0 <= since <= time.time():
-            raise RequestRejectedError(f"Invalid days={days}. Use a positive number of days.")
-        if by not in GROUPINGS:
-            raise RequestRejectedError(f"Invalid by={by}. Use one of {', '.join(GROUPINGS)}.")
-        self.write_json(await asyncio.to_thread(self._summarize, since, by))
+        since = max(0.0, time.time() - DAY_SECONDS * days)
+        return await asyncio.to_thread(self._summarize, since, by)
 
     def _summarize(self, since: float, by: str) -> dict[str, Any]:
         if by != "user":

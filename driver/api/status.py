@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
+from msgspec import Meta
+
 from computemesh.driver.api.base import MAX_BODY_SIZE, MEMBER_ROLES, ApiHandler
+from computemesh.driver.api.operations import BINARY, operation
 from computemesh.driver.clusters.service import ClusterService
 from computemesh.driver.dashboard.workload import Workload
 from computemesh.driver.nodes.service import NodeService
 from computemesh.net.api_client import DriverStatus, Versions
 from computemesh.placement.filters import unschedulable_reasons
-from computemesh.protocol.codec import to_builtins
 from computemesh.security.certificates import Role
 
 
@@ -19,10 +23,10 @@ class StatusHandler(ApiHandler):
     clusters: ClusterService
     versions: Versions
 
-    def get(self) -> None:
+    @operation()
+    def get(self) -> DriverStatus:
         """Return the `DriverStatus`."""
-        status = DriverStatus(self.auth.settings.authority.pin, self.versions, self.clusters.sandbox.layer)
-        self.write_json(to_builtins(status))
+        return DriverStatus(self.auth.settings.authority.pin, self.versions, self.clusters.sandbox.layer)
 
 
 class ClusterSummaryHandler(ApiHandler):
@@ -31,11 +35,12 @@ class ClusterSummaryHandler(ApiHandler):
     nodes: NodeService
     workload: Workload
 
-    async def get(self) -> None:
+    @operation()
+    async def get(self) -> dict[str, int]:
         """Return the number of available nodes and of the caller's running tasks."""
         available = sum(not unschedulable_reasons(node, self.nodes.limits) for node in self.nodes.get_all())
         counts = await self.workload.count_tasks(self.peer.name)
-        self.write_json({"available": available, "running": sum(counts.running.values())})
+        return {"available": available, "running": sum(counts.running.values())}
 
 
 class ThroughputHandler(ApiHandler):
@@ -43,11 +48,12 @@ class ThroughputHandler(ApiHandler):
 
     allowed_roles = frozenset({Role.NODE})
 
+    @operation(consumes=BINARY, status=204)
     def post(self) -> None:
         """Discard the request body."""
-        self.set_status(204)
 
-    def get(self) -> None:
+    @operation(produces=(BINARY,))
+    def get(self, *, bytes: Annotated[int, Meta(ge=0, le=MAX_BODY_SIZE)] = 0) -> None:  # noqa: A002
         """Return the requested number of zero bytes."""
-        self.set_header("content-type", "application/octet-stream")
-        self.finish(bytes(self.get_int_argument("bytes", 0, MAX_BODY_SIZE)))
+        self.set_header("content-type", BINARY)
+        self.finish(b"\0" * bytes)

@@ -6,9 +6,13 @@ Task keys and stage IDs are unique only within a cluster. Every endpoint therefo
 from __future__ import annotations
 
 from operator import itemgetter
-from typing import Any
+from typing import Annotated, Any
+
+from msgspec import Meta, Struct
 
 from computemesh.driver.api.base import ApiHandler
+from computemesh.driver.api.operations import operation
+from computemesh.driver.api.validation import NonEmpty, NonNegative
 from computemesh.driver.clusters.cluster import Cluster
 from computemesh.driver.clusters.service import ClusterService
 from computemesh.driver.dashboard import responses
@@ -26,29 +30,58 @@ UNKNOWN_KEY = "No task key starts with"
 MAX_RECORDED_KEY_LENGTH = 500
 
 
+class TaskRequest(Struct):
+    """A task's key or a unique prefix of it. Without `cluster`, all accessible clusters are searched."""
+
+    key: NonEmpty
+    cluster: str = ""
+
+
+class TaskActionRequest(TaskRequest):
+    """A running task. `duty_cycle` is the fraction of the time that it runs after ``throttle``."""
+
+    duty_cycle: Annotated[float, Meta(gt=0, lt=1)] = DEFAULT_DUTY_CYCLE
+
+
+class MigrationRequest(TaskRequest):
+    """A running task, and the node to move it to."""
+
+    node: str = ""
+
+
+class DetailsRequest(Struct):
+    """A task's key or a stage's ID."""
+
+    name: NonEmpty
+    cluster: str = ""
+
+
+class StopClusterRequest(Struct):
+    """The ID of the cluster to stop."""
+
+    cluster: NonEmpty
+
+
 class SchedulerProxyHandler(ApiHandler):
     """Base class of the handlers that forward requests to schedulers."""
 
     clusters: ClusterService
 
-    def get_clusters(self) -> list[Cluster]:
-        """Return the cluster that the request names, or else all running clusters that the caller may inspect."""
-        name = self.json_body().get("cluster") or self.get_query_argument("cluster", "")
-        if not isinstance(name, str):
-            raise RequestRejectedError(f"Invalid cluster={name!r}. Use a cluster ID, or omit the field.")
+    def get_clusters(self, name: str) -> list[Cluster]:
+        """Return the cluster `name`, or if it is empty, all running clusters that the caller may inspect."""
         if name:
             return [self.clusters.get(name, self.peer)]
         return [cluster for cluster in self.clusters.list(get_scope(self.peer)) if cluster.running]
 
-    async def find_cluster(self, key: str) -> Cluster:
-        """Return the cluster that has the task `key`. The caller's own clusters take precedence.
+    async def find_cluster(self, key: str, name: str) -> Cluster:
+        """Return the cluster of `get_clusters` that has the task `key`. The caller's own clusters take precedence.
 
         Raises
         ------
         RequestRejectedError
             If no cluster or several clusters have a matching task.
         """
-        clusters = self.get_clusters()
+        clusters = self.get_clusters(name)
         if len(clusters) == 1:
             return clusters[0]
         own = [cluster for cluster in clusters if cluster.user == self.peer.name]
@@ -76,26 +109,26 @@ class SchedulerProxyHandler(ApiHandler):
 class TaskQueryHandler(SchedulerProxyHandler):
     """``/v1/why`` and ``/v1/task``."""
 
-    async def post(self, method: str) -> None:
+    @operation(response=responses.Explanation | responses.TaskReport)
+    async def post(self, method: str, *, body: TaskRequest) -> dict[str, Any]:
         """Explain a task's placement (``why``) or list its attempts (``task``). ``key`` can be a prefix."""
-        key = self.get_string_field("key")
         model: type[responses.TaskSummary] = responses.Explanation if method == "why" else responses.TaskReport
-        cluster = await self.find_cluster(key)
-        self.write_json(stamp(cluster, await Query(method, model, key).send(cluster)))
+        cluster = await self.find_cluster(body.key, body.cluster)
+        return stamp(cluster, await Query(method, model, body.key).send(cluster))
 
 
 class TaskHistoryHandler(SchedulerProxyHandler):
     """``/v1/placements`` and ``/v1/failures``."""
 
-    async def get(self, method: str) -> None:
+    @operation(response=list[responses.Placement] | list[responses.Failure])
+    async def get(self, method: str, *, count: NonNegative = 100, cluster: str = "") -> list[dict[str, Any]]:
         """List the most recent placements or failed attempts, oldest first."""
-        count = self.get_int_argument("count", 100)
         model = responses.Placements if method == "placements" else responses.Failures
-        histories, errors = await Query(method, model, str(count)).send_all(self.get_clusters())
+        histories, errors = await Query(method, model, str(count)).send_all(self.get_clusters(cluster))
         if errors and not histories:
             raise errors[0]
-        rows = [stamp(cluster, row) for cluster, history in histories for row in _last(getattr(history, method), count)]
-        self.write_json(_last(sorted(rows, key=itemgetter("time")), count))
+        rows = [stamp(source, row) for source, history in histories for row in _last(getattr(history, method), count)]
+        return _last(sorted(rows, key=itemgetter("time")), count)
 
 
 class TaskDetailsHandler(SchedulerProxyHandler):
@@ -103,24 +136,24 @@ class TaskDetailsHandler(SchedulerProxyHandler):
 
     processes: ProcessService
 
-    async def post(self, kind: str) -> None:
+    @operation(response=responses.TaskDetails | responses.StageDetails)
+    async def post(self, kind: str, *, body: DetailsRequest) -> dict[str, Any]:
         """Return the details of a task or stage. A stage is the part of a job in one Dask task group."""
-        name = self.get_string_field("name")
-        self.write_json(await (self._describe_task(name) if kind == "task" else self._describe_stage(name)))
+        return await (self._describe_task(body) if kind == "task" else self._describe_stage(body))
 
-    async def _describe_task(self, key: str) -> dict[str, Any]:
-        cluster = await self.find_cluster(key)
-        details = await Query("task-details", responses.TaskDetails, key).send(cluster)
+    async def _describe_task(self, body: DetailsRequest) -> dict[str, Any]:
+        cluster = await self.find_cluster(body.name, body.cluster)
+        details = await Query("task-details", responses.TaskDetails, body.name).send(cluster)
         running = None
         if details.running is not None and details.running.node in cluster.allocations:
             (running,) = with_resource_usage([stamp(cluster, details.running)], self.processes.watch)
         return {**stamp(cluster, details), "running": running}
 
-    async def _describe_stage(self, name: str) -> dict[str, Any]:
-        clusters = self.get_clusters()
+    async def _describe_stage(self, body: DetailsRequest) -> dict[str, Any]:
+        clusters = self.get_clusters(body.cluster)
         if len(clusters) != 1:
             raise RequestRejectedError("A stage ID is unique only within its cluster. Set the field 'cluster'.")
-        return stamp(clusters[0], await Query("stage", responses.StageDetails, name).send(clusters[0]))
+        return stamp(clusters[0], await Query("stage", responses.StageDetails, body.name).send(clusters[0]))
 
 
 class TaskCommandHandler(SchedulerProxyHandler):
@@ -139,19 +172,18 @@ class TaskActionHandler(TaskCommandHandler):
 
     processes: ProcessService
 
-    async def post(self, action: str) -> None:
+    @operation(response=responses.TaskLocation)
+    async def post(self, action: str, *, body: TaskActionRequest) -> dict[str, Any]:
         """Stop, kill, pause, throttle or resume the running task ``key``."""
-        key, duty_cycle = self.get_string_field("key"), self.json_body().get("duty_cycle", DEFAULT_DUTY_CYCLE)
-        if not isinstance(duty_cycle, int | float) or not 0 < duty_cycle < 1:
-            raise RequestRejectedError(f"Invalid duty_cycle={duty_cycle!r}. Use a number between 0 and 1.")
-        cluster = await self.find_cluster(key)
+        key, duty_cycle = body.key, body.duty_cycle
+        cluster = await self.find_cluster(key, body.cluster)
         if action in ("stop", "kill"):
             task = await Query(action, responses.TaskLocation, key).send(cluster)
         else:
             task = await self._set_duty_cycle(cluster, key, {"pause": 0.0, "resume": 1.0}.get(action, duty_cycle))
         verb = PAST_TENSE[action]
         self.record(f"task-{verb}", f"{verb} {task.key:.200} on", cluster, task.key, task.node)
-        self.write_json(stamp(cluster, task))
+        return stamp(cluster, task)
 
     async def _set_duty_cycle(self, cluster: Cluster, key: str, duty_cycle: float) -> responses.TaskLocation:
         task = await Query("throttle" if duty_cycle < 1 else "unthrottle", responses.TaskLocation, key).send(cluster)
@@ -168,26 +200,26 @@ class TaskActionHandler(TaskCommandHandler):
 class MigrateHandler(TaskCommandHandler):
     """``/v1/migrate``."""
 
-    async def post(self) -> None:
+    @operation(response=responses.MigrationResult)
+    async def post(self, *, body: MigrationRequest) -> dict[str, Any]:
         """Migrate the running task ``key`` to ``node``, by default to the best node."""
-        key, node = self.get_string_field("key"), self.json_body().get("node", "")
-        if not isinstance(node, str):
-            raise RequestRejectedError(f"Invalid node={node!r}. Use a node name, or omit the field.")
-        cluster = await self.find_cluster(key)
+        key, node = body.key, body.node
+        cluster = await self.find_cluster(key, body.cluster)
         result = await Query("migrate", responses.MigrationResult, key, node).send(cluster, MIGRATION_TIMEOUT)
         if result.migrated:
             self.record("migration-requested", f"migrated {result.key:.200} to", cluster, result.key, result.target)
-        self.write_json(stamp(cluster, result))
+        return stamp(cluster, result)
 
 
 class StopClusterHandler(SchedulerProxyHandler):
     """``/v1/stop-cluster``. The dashboard and its proxies send every action as a POST request."""
 
-    def post(self) -> None:
+    @operation()
+    def post(self, *, body: StopClusterRequest) -> dict[str, str]:
         """Stop ``cluster``. Its tasks and results are lost."""
-        cluster = self.clusters.get(self.get_string_field("cluster"), self.peer)
+        cluster = self.clusters.get(body.cluster, self.peer)
         self.clusters.stop(cluster, f"{self.peer.name} requested it")
-        self.write_json({})
+        return {}
 
 
 def _last(rows: list[Any], count: int) -> list[Any]:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable
+from typing import ClassVar
 
 from tornado import websocket
 
@@ -32,6 +33,8 @@ MAX_AGENT_VALUES = 500_000
 class AuthenticatedSocket(websocket.WebSocketHandler, ApiHandler):
     """A WebSocket whose caller is authenticated before the upgrade."""
 
+    path_names: ClassVar[tuple[str, ...]] = ()
+    """Names of the route's groups in the OpenAPI document."""
     events: EventLog
     _unsubscribe: Callable[[], None] | None = None
 

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import ClassVar
+from typing import Annotated, ClassVar
 
+from msgspec import Meta, Struct
 from tornado import http1connection, iostream, web
 
 from computemesh.driver.api.base import ApiHandler
+from computemesh.driver.api.operations import BINARY, operation
 from computemesh.driver.api.server import ClientStream
 from computemesh.driver.environments.wheels import WheelStore
 from computemesh.environments.compatibility import MAX_PACKAGES
@@ -20,21 +22,25 @@ from computemesh.storage.content import MIN_CHARGED_SIZE, Upload
 UPLOAD_TIMEOUT = 6 * 3600.0  # seconds
 
 
+class WheelSizes(Struct):
+    """The sizes of wheels in bytes, by SHA-256 digest."""
+
+    sizes: Annotated[dict[str, Annotated[int, Meta(ge=0, lt=2**50)]], Meta(max_length=MAX_PACKAGES)]
+
+
 class MissingWheelsHandler(ApiHandler):
     """``/v1/wheels``."""
 
     wheels: WheelStore
 
-    def post(self) -> None:
+    @operation()
+    def post(self, *, body: WheelSizes) -> dict[str, list[str]]:
         """Return the digests that the caller must upload, and make room. ``sizes`` maps digests to bytes."""
-        sizes = self.json_body().get("sizes")
-        valid = isinstance(sizes, dict) and all(isinstance(size, int) and 0 <= size < 2**50 for size in sizes.values())
-        if not isinstance(sizes, dict) or not valid or len(sizes) > MAX_PACKAGES:
-            raise RequestRejectedError(f"The field 'sizes' must map at most {MAX_PACKAGES} digests to sizes in bytes.")
+        sizes = body.sizes
         missing = [sha256 for sha256 in sizes if not self.wheels.contains(self.peer.name, sha256)]
         if missing:
             self.wheels.reserve(self.peer.name, sum(max(sizes[item], MIN_CHARGED_SIZE) for item in missing), sizes)
-        self.write_json({"missing": missing})
+        return {"missing": missing}
 
 
 @web.stream_request_body
@@ -67,13 +73,14 @@ class WheelUploadHandler(ApiHandler):
             except OSError as error:
                 self._error = error
 
-    def put(self, sha256: str) -> None:
+    @operation(consumes=BINARY, status=201)
+    def put(self, sha256: str) -> dict[str, str]:
         """Verify and store the wheel."""
         if self._upload is None or self._error is not None:
             raise RequestRejectedError(f"The driver cannot store the wheel: {self._error}. Tell an administrator.", 507)
         self.auth.authenticate(self.peer)  # The user may have been revoked during the upload.
         self.wheels.commit(self._upload)
-        self.write_json({"sha256": sha256}, 201)
+        return {"sha256": sha256}
 
     def on_finish(self) -> None:
         """Discard an incomplete upload."""
@@ -95,6 +102,7 @@ class WheelDownloadHandler(ApiHandler):
     may_download: Callable[[str, str], bool]
     """Takes the names of the node and the user."""
 
+    @operation(produces=(BINARY,))
     async def get(self, user: str, sha256: str) -> None:
         """Send a wheel to a node that runs work for its owner."""
         if not self.may_download(self.peer.name, user):

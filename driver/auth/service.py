@@ -22,7 +22,7 @@ from computemesh.driver.state.event_log import EventLog
 from computemesh.driver.state.model import LOCAL_ADMIN, RESERVED_NAMES, JournalRecord, Session, Token
 from computemesh.exceptions import AuthenticationError, RequestRejectedError
 from computemesh.net.api_client import local_versions
-from computemesh.protocol.codec import from_builtins, to_builtins
+from computemesh.protocol.codec import to_builtins
 from computemesh.security.certificates import Peer, Role, create_csr, generate_key
 from computemesh.security.credentials import NAME_PATTERN, NAME_RULE
 
@@ -109,13 +109,9 @@ class AuthService:
             raise _certificate_error(peer, "is not on the driver's allowlist")
         return peer
 
-    def enroll(self, body: object, address: str) -> dict[str, str]:
-        """Exchange a token for a certificate. `body` is an `EnrollmentRequest` as JSON data."""
+    def enroll(self, request: EnrollmentRequest, address: str) -> dict[str, str]:
+        """Exchange a token for a certificate."""
         self._check_rate_limit(address)
-        try:
-            request = from_builtins(body, EnrollmentRequest)
-        except Exception as error:
-            raise RequestRejectedError(f"Invalid enrollment request: {error}") from None
         admission, signed = self._admit(request, address)
         return {"role": admission.role, "name": admission.name, "certificate": signed.certificate.decode()}
 
@@ -129,6 +125,10 @@ class AuthService:
         request = EnrollmentRequest(token, csr, self._clock(), self._versions, roles=(Role.USER, Role.ADMIN))
         admission, signed = self._admit(request, address)
         return Peer(admission.role, admission.name, signed.serial, signed.digest), signed.expires - self._clock()
+
+    def redeem_login_secret(self, secret: str, address: str) -> str:
+        """Exchange the secret of a login link for a session cookie."""
+        return self.sessions.redeem(secret)
 
     def renew(self, peer: Peer, csr: str, address: str) -> dict[str, str]:
         """Issue a new certificate with the role and name of an authenticated peer."""

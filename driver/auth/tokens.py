@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import hashlib
 import hmac
-import ipaddress
 import secrets
 from collections.abc import Iterable
 
 from computemesh.driver.state.model import Token
+from computemesh.net.address import is_in_networks, parse_networks
 from computemesh.security.certificates import Role
 
 
@@ -43,16 +43,9 @@ def check_token(token: Token | None, secret: str, now: float, address: str) -> s
         return f"Token {token.identifier} was already used. Ask for a new one."
     if token.expires <= now:
         return f"Token {token.identifier} has expired. Ask for a new one."
-    if token.networks and not _in_networks(address, token.networks):
+    if token.networks and not is_in_networks(address, parse_networks(token.networks)):
         return f"Token {token.identifier} may not be used from {address}. Use it from {', '.join(token.networks)}."
     return ""
-
-
-def _in_networks(address: str, networks: Iterable[str]) -> bool:
-    ip = ipaddress.ip_address(address.partition("%")[0])  # without the IPv6 zone, as in fe80::1%eth0
-    if isinstance(ip, ipaddress.IPv6Address) and ip.ipv4_mapped:
-        ip = ip.ipv4_mapped
-    return any(ip in ipaddress.ip_network(network, strict=False) for network in networks)
 
 
 class RateLimiter:

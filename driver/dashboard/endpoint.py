@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from computemesh.driver.api.base import ApiHandler
+from computemesh.driver.api.operations import operation
 from computemesh.driver.state.event_log import EventLog
 from computemesh.exceptions import ConfigurationError
 from computemesh.security.certificates import MeshSSLContext, dns_names
@@ -66,15 +67,17 @@ class LoginLinkHandler(ApiHandler):
     events: EventLog
     endpoint: DashboardEndpoint | None
 
-    def get(self) -> None:
+    @operation()
+    def get(self) -> dict[str, str]:
         """Return the dashboard's URL."""
-        self.write_json({"address": self._build_url()})
+        return {"address": self._build_url()}
 
-    def post(self) -> None:
+    @operation()
+    def post(self) -> dict[str, str]:
         """Return a single-use link that signs a browser in as the caller."""
         secret = self.auth.sessions.create_login_secret(self.peer)
         self.events.record("login-link-created", f"{self.peer.name} created a browser login link")
-        self.write_json({"address": f"{self._build_url()}#{secret}"})
+        return {"address": f"{self._build_url()}#{secret}"}
 
     def _build_url(self) -> str:
         address = self.auth.settings.address

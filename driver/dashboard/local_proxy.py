@@ -9,10 +9,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 from tornado import httpserver, netutil, web
 
 from computemesh.dashboard.bokeh_proxy import (
+    CONTENT_TYPES,
     PLOT_LIST_ROUTE,
     PLOT_PAGE_ROUTE,
     PLOT_SOCKET_ROUTE,
@@ -26,6 +28,7 @@ from computemesh.dashboard.bokeh_proxy import (
 from computemesh.dashboard.broadcast import DashboardSocket
 from computemesh.dashboard.feed_client import FeedClient
 from computemesh.driver.api.base import JsonHandler, get_session_peer
+from computemesh.driver.api.operations import BINARY, operation
 from computemesh.driver.auth.sessions import SessionStore
 from computemesh.driver.dashboard.page import page_routes
 from computemesh.exceptions import ConfigurationError, RequestRejectedError
@@ -80,11 +83,12 @@ class ProxyHandler(JsonHandler):
 class ActionProxy(ProxyHandler):
     """Forwards an action or a request for details. The driver checks the user's permissions."""
 
-    async def post(self) -> None:
+    @operation()
+    async def post(self, *, body: dict[str, Any]) -> object:
         """Return the driver's response."""
         client = DriverClient(find_identity(self._home), timeout=REQUEST_TIMEOUT)
-        path, body = self.request.path.removeprefix("/ui"), self.json_body()
-        self.write_json(await run_in_daemon_thread(lambda: client.post(path, body)))
+        path = self.request.path.removeprefix("/ui")
+        return await run_in_daemon_thread(lambda: client.post(path, body))
 
 
 class PlotListProxy(ProxyHandler):
@@ -95,10 +99,10 @@ class PlotListProxy(ProxyHandler):
         super().initialize(home, sessions)
         self._tickets = tickets
 
-    async def get(self) -> None:
+    @operation()
+    async def get(self, *, cluster: str = "") -> dict[str, Any]:
         """Return the plot names and a ticket."""
-        cluster = self.get_query_argument("cluster", "")
-        self.write_json(await list_plots(find_identity(self._home), cluster, self._tickets))
+        return await list_plots(find_identity(self._home), cluster, self._tickets)
 
 
 class TicketHandler(JsonHandler):
@@ -117,6 +121,7 @@ class TicketHandler(JsonHandler):
 class PlotPageProxy(TicketHandler):
     """Forwards requests for pages of the Dask dashboard."""
 
+    @operation(produces=(*CONTENT_TYPES.values(), BINARY))
     async def get(self, _ticket: str, path: str) -> None:
         """Return the driver's response."""
         await proxy_request(self, self.server, path)

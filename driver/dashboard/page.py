@@ -6,21 +6,22 @@ The files are built by ``jupyterlab_ext/ui/build.py``. They contain no secrets a
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
 from functools import cache
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
+from msgspec import Struct
 from tornado import web
 
 from computemesh.driver.api.base import JsonHandler, cookie_name, get_session_peer, require_same_origin
+from computemesh.driver.api.operations import operation
 from computemesh.driver.auth.sessions import SessionStore
 from computemesh.exceptions import AuthenticationError, RequestRejectedError
 from computemesh.protocol.dashboard import allowed_actions
-from computemesh.security.certificates import Peer
 
-TokenAuthenticator = Callable[[str, str], tuple[Peer, float]]
-"""Takes a token and the client's IP address. Returns the user and the session lifetime in seconds."""
+if TYPE_CHECKING:
+    from computemesh.driver.auth.service import AuthService
+
 CONTENT_HASH = re.compile(r"\.[0-9a-f]{16}\.")
 CONTENT_TYPES = {
     ".css": "text/css; charset=utf-8",
@@ -39,6 +40,20 @@ SECURITY_HEADERS = {
 }
 
 
+class SignInRequest(Struct):
+    """The secret of a login link, or a token. Only the driver accepts tokens."""
+
+    secret: str = ""
+    token: str = ""
+
+
+class SessionInfo(Struct):
+    """The signed-in user, and the actions that the dashboard offers to that user."""
+
+    name: str
+    actions: list[str]
+
+
 @cache
 def load_assets() -> dict[str, bytes]:
     """Return the contents of the static files by name."""
@@ -48,6 +63,7 @@ def load_assets() -> dict[str, bytes]:
 class AssetHandler(JsonHandler):
     """Serves static files."""
 
+    @operation(produces=tuple(CONTENT_TYPES.values()))
     def get(self, name: str) -> None:
         """Return a file with security and caching headers."""
         name = name or "index.html"
@@ -65,29 +81,32 @@ class AssetHandler(JsonHandler):
 class SessionHandler(JsonHandler):
     """``/ui/session``."""
 
-    def initialize(self, sessions: SessionStore, authenticate_token: TokenAuthenticator | None) -> None:
+    def initialize(self, sessions: SessionStore, auth: AuthService | None) -> None:
         """Store the route's arguments."""
-        self._sessions, self._authenticate_token = sessions, authenticate_token
+        self._sessions, self._auth = sessions, auth
 
+    @operation(response=SessionInfo)
     def get(self) -> None:
         """Return the user's name and permitted actions."""
         try:
             peer = get_session_peer(self.request, self._sessions)
         except AuthenticationError as error:
-            self.write_json({"error": str(error), "accepts_tokens": self._authenticate_token is not None}, 401)
+            self.write_json({"error": str(error), "accepts_tokens": self._auth is not None}, 401)
             return
-        self.write_json({"name": peer.name, "actions": allowed_actions(peer.role)})
+        self.write_json(SessionInfo(peer.name, allowed_actions(peer.role)))
 
-    def post(self) -> None:
+    @operation()
+    def post(self, *, body: SignInRequest) -> dict[str, str]:
         """Exchange a login secret or a token for a session cookie."""
         require_same_origin(self.request)
-        body = self.json_body()
-        secret, token = (str(body.get(field, "")) for field in ("secret", "token"))
-        if token and self._authenticate_token is not None:
-            peer, seconds = self._authenticate_token(token, self.request.remote_ip or "")
+        address, seconds = self.request.remote_ip or "", self._sessions.lifetime
+        if self._auth is None:
+            cookie = self._sessions.redeem(body.secret)
+        elif body.token:
+            peer, seconds = self._auth.sign_in(body.token, address)
             cookie = self._sessions.create_session(peer, seconds)
         else:
-            cookie, seconds = self._sessions.redeem(secret), self._sessions.lifetime
+            cookie = self._auth.redeem_login_secret(body.secret, address)
         self.set_cookie(
             cookie_name(self.request),
             cookie,
@@ -97,13 +116,13 @@ class SessionHandler(JsonHandler):
             samesite="Strict",
             secure=self.request.protocol == "https",
         )
-        self.write_json({})
+        return {}
 
 
-def page_routes(sessions: SessionStore, authenticate_token: TokenAuthenticator | None = None) -> list[Any]:
+def page_routes(sessions: SessionStore, auth: AuthService | None = None) -> list[Any]:
     """Return the routes for files and login. They must come after other ``/ui/`` routes."""
     return [
         (r"/ui", web.RedirectHandler, {"url": "/ui/", "permanent": False}),
-        (r"/ui/session", SessionHandler, {"sessions": sessions, "authenticate_token": authenticate_token}),
+        (r"/ui/session", SessionHandler, {"sessions": sessions, "auth": auth}),
         (r"/ui/([\w.-]*)", AssetHandler),
     ]

@@ -8,6 +8,7 @@ from __future__ import annotations
 import datetime
 import logging
 import time
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -105,15 +106,13 @@ class NodeService:
         """Mark a cordoned or drained node as schedulable."""
         self._record("node-uncordoned", f"{name} was uncordoned by {actor}", name)
 
-    def label(self, name: str, site: object, pools: object, actor: str) -> dict[str, object]:
+    def label(self, name: str, site: str | None, pools: Sequence[str] | None, actor: str) -> dict[str, object]:
         """Validate and set a node's site and assigned pools. None keeps a value, and an empty site clears it."""
         enrolled = self.get_enrolled(name)
         site = enrolled.site if site is None else site
         pools = enrolled.pools if pools is None else pools
-        if not isinstance(site, str) or (site and not SITE_PATTERN.fullmatch(site)):
+        if site and not SITE_PATTERN.fullmatch(site):
             raise RequestRejectedError(f"Invalid site {site!r}. Use a lowercase path such as london/floor2.")
-        if not isinstance(pools, list | tuple) or not all(isinstance(pool, str) and pool for pool in pools):
-            raise RequestRejectedError(f"Invalid pools {pools!r}. Use a list of names.")
         try:
             for pool in pools:
                 parse_requirement({"pool": pool})  # validates the name

@@ -12,6 +12,7 @@ from tornado import netutil, web, websocket
 
 from computemesh.driver.api import base, server
 from computemesh.driver.api.base import ApiHandler
+from computemesh.driver.api.operations import operation
 from computemesh.driver.api.server import CONNECTION_SIZE, ApiServer, get_address_group
 from computemesh.driver.auth.ca import open_authority
 from computemesh.security.certificates import Role, create_csr, generate_key, key_pem
@@ -47,8 +48,9 @@ class Zeros(ApiHandler):
 
     post = get
 
-    def put(self, _size):
-        self.json_body()
+    @operation()
+    def put(self, _size: str, *, body: dict) -> None:
+        pass
 
 
 class Connection:

@@ -304,11 +304,11 @@ def test_revoked_user_disconnected(driver: MeshHarness):
     [
         ({"name": "../x"}, "Invalid cluster name"),
         ({"options": {"minimum": 3, "maximum": 2}}, "Invalid cluster size"),
-        ({"options": {"minimum": 10**30}}, "Invalid cluster size"),
+        ({"options": {"minimum": 10**18}}, "Invalid cluster size"),
         ({"options": {"pools": [""]}}, "Invalid pools"),
         ({"environment": {"python": "3.11"}}, "no computemesh"),
         ({"environment": {"python": "3.11", "packages": [{"name": "--index-url", "version": "1"}]}}, "--index-url"),
-        ({"environment": 1}, "Invalid ClusterRequest"),
+        ({"environment": 1}, "Invalid environment=1"),
     ],
 )
 def test_invalid_cluster_request(driver: MeshHarness, change, message):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import contextmanager
 from dataclasses import replace
+from typing import get_args
 
 import dask.config
 import pytest
@@ -11,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from computemesh import config
-from computemesh.driver.accounting.savings import GROUPINGS, Prices, summarize, summarize_users
+from computemesh.driver.accounting.savings import Grouping, Prices, summarize, summarize_users
 from computemesh.driver.accounting.usage import Usage, UsageStore, build_usage_key, compute_usage, split_by_user
 from computemesh.driver.cli.tables import format_hours
 from computemesh.driver.state.store import StateStore
@@ -178,7 +179,9 @@ def test_rows_are_aggregated(store):
         store.add_samples(info, 1, 1, [make_sample(1)], NOW)
         store.add_samples(info, 1, 2, [make_sample(2)], NOW + 3600)
     store.flush()
-    result = {by: [(key.hour > 0, key.node, usage.available) for key, usage in store.rows(by=by)] for by in GROUPINGS}
+    result = {
+        by: [(key.hour > 0, key.node, usage.available) for key, usage in store.rows(by=by)] for by in get_args(Grouping)
+    }
     assert result["node"] == [(False, "n1", 2), (False, "n2", 2)]
     assert result["day"] == [(True, "", 2), (True, "", 2)]
     assert result["site"] == result["pool"] == [(False, "", 4)]

@@ -1,11 +1,13 @@
 """``mesh quota`` against the driver's handler and journal."""
 
+import asyncio
 import json
 import time
 from contextlib import closing
 from unittest.mock import Mock
 from urllib.parse import parse_qs, unquote
 
+import msgspec
 import pytest
 from click.testing import CliRunner
 
@@ -33,9 +35,9 @@ class DirectClient:
         handler.events, handler.clusters = self.events, Mock(list=lambda user: [cluster] * (user == "ann"))
         handler.peer, handler.request = Mock(role=self.role), Mock(body=json.dumps(body).encode())
         handler.peer.name = self.user
-        handler.write_json, handler.get_query_arguments = Mock(), parse_qs(query).get
-        getattr(handler, method)(*map(unquote, path.split("/")[3:]))
-        return json.loads(json.dumps(handler.write_json.call_args.args[0]))
+        handler.write_json, handler.set_status, handler.get_query_arguments = Mock(), Mock(), parse_qs(query).get
+        asyncio.run(getattr(handler, method)(*map(unquote, path.split("/")[3:])))
+        return json.loads(msgspec.json.encode(handler.write_json.call_args.args[0]))
 
     def get(self, path):
         return self.request("get", path)
