@@ -87,6 +87,25 @@ properties:
             description: Maximum number of enrollment attempts per minute from one address.
             type: integer
             minimum: 1
+          token-lockout:
+            description: Blocks tokens and login links from an address after repeated failures.
+            type: object
+            properties:
+              attempts:
+                description: Number of failed attempts that start a lockout. 0 disables the lockout.
+                type: integer
+                minimum: 0
+                maximum: 100
+              window:
+                description: Time within which failed attempts are counted.
+                type: [string, number]
+                format: duration
+                exclusiveMinimum: 0
+              duration:
+                description: Length of a lockout.
+                type: [string, number]
+                format: duration
+                exclusiveMinimum: 0
           max-clock-skew:
             description: Maximum difference between the clocks of the driver and an enrolling machine.
             type: [string, number]

@@ -17,6 +17,10 @@ computemesh:
     certificate-lifetime: 30 days
     token-lifetime: 1 hour
     enrollments-per-minute: 20
+    token-lockout:
+      attempts: 5
+      window: 5 minutes
+      duration: 15 minutes
     max-clock-skew: 5 minutes
   clusters:
     idle-timeout: 10 minutes

@@ -22,6 +22,7 @@ from tornado.netutil import bind_sockets
 from computemesh import config
 from computemesh.driver.api.server import ApiServer
 from computemesh.driver.auth.ca import open_authority
+from computemesh.driver.auth.lockout import LockoutPolicy
 from computemesh.driver.auth.service import AuthConfig, LocalIdentity
 from computemesh.driver.clusters.router import raise_file_limit
 from computemesh.driver.clusters.router_process import run_router, stop_previous_router
@@ -124,6 +125,11 @@ def create_driver(listen: ListenConfig, now: datetime.datetime) -> Driver:
         local_identities=(
             LocalIdentity(directory, Role.DRIVER, address, driver_hosts),
             LocalIdentity(home / "admin", Role.ADMIN, format_address(local_host, listen.port), ["localhost"]),
+        ),
+        lockout=LockoutPolicy(
+            config.get("driver.token-lockout.attempts"),
+            config.get_seconds("driver.token-lockout.window"),
+            config.get_seconds("driver.token-lockout.duration"),
         ),
     )
     sandboxes = SchedulerSandboxes(sandbox, SandboxUsers(directory / "sandbox-users.json"))

@@ -63,6 +63,14 @@ def is_in_networks(address: str, networks: Iterable[Network]) -> bool:
     return any(ip in network for network in networks)
 
 
+def get_address_group(address: str) -> str:
+    """Return one name for all source addresses that a single machine can choose from."""
+    ip = _parse_ip(address)
+    if ip.is_loopback:
+        return "localhost"
+    return str(ipaddress.ip_network((ip.packed, 64), strict=False) if ip.version == 6 else ip)
+
+
 def _parse_ip(address: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
     ip = ipaddress.ip_address(address.partition("%")[0])  # without the IPv6 zone, as in fe80::1%eth0
     return (ip.ipv4_mapped or ip) if isinstance(ip, ipaddress.IPv6Address) else ip

@@ -33,6 +33,7 @@ SETTINGS = {
     "DASK_COMPUTEMESH__DRIVER__ANNOUNCE": "False",
     # All nodes and users enroll from one address.
     "DASK_COMPUTEMESH__DRIVER__ENROLLMENTS_PER_MINUTE": "1000",
+    "DASK_COMPUTEMESH__DRIVER__TOKEN_LOCKOUT__ATTEMPTS": "0",
     # Workers with a low priority starve while anything else uses this machine.
     "DASK_COMPUTEMESH__AGENT__LOWER_PRIORITY": "False",
     # The nodes share one machine, so they would measure each other's load.

@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import ipaddress
 import logging
 import socket
 import ssl
@@ -27,6 +26,7 @@ from tornado import httputil, iostream
 from tornado.httpserver import HTTPServer
 
 from computemesh.driver.api.base import MAX_BODY_SIZE
+from computemesh.net.address import get_address_group
 from computemesh.security.certificates import parse_peer
 
 logger = logging.getLogger(__name__)
@@ -41,14 +41,6 @@ CLIENT_BUDGET, ANONYMOUS_BUDGET = 128 * 2**20, 256 * 2**20
 CONNECTION_SIZE = 2**17
 """Bytes that a connection with empty buffers is charged."""
 WARNING_INTERVAL = 60.0
-
-
-def get_address_group(address: str) -> str:
-    """Return one name for all source addresses that a single machine can choose from."""
-    ip = ipaddress.ip_address(address)
-    if ip.is_loopback:
-        return "localhost"
-    return str(ipaddress.ip_network((ip.packed, 64), strict=False)) if ip.version == 6 else address
 
 
 class _Client:

@@ -13,6 +13,10 @@ from computemesh.security.credentials import NAME_PATTERN, NAME_RULE
 from computemesh.versions import check_versions
 
 
+class TokenRejectedError(RequestRejectedError):
+    """A token is unknown, used, expired, or restricted to other networks."""
+
+
 @dataclass(frozen=True, slots=True)
 class EnrollmentRequest:
     """A request to exchange a token for a certificate."""
@@ -48,7 +52,7 @@ def check_enrollment(
     token = state.tokens.get(identifier)
     error = check_token(token, secret, now, address)
     if error or token is None:
-        raise RequestRejectedError(error, 403)
+        raise TokenRejectedError(error, 403)
     if request.roles and token.role not in request.roles:
         command = "mesh join" if token.role is Role.NODE else "mesh login"
         raise RequestRejectedError(f"This token has the {token.role} role. Use it with `{command}`.", 409)

@@ -6,21 +6,24 @@ The *allowlist* lists the issued and unrevoked certificates.
 from __future__ import annotations
 
 import datetime
+import math
 import secrets
 import time
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 from computemesh.driver.auth.ca import CertificateAuthority, SignedCertificate, ensure_identity
-from computemesh.driver.auth.enrollment import Admission, EnrollmentRequest, check_enrollment
+from computemesh.driver.auth.enrollment import Admission, EnrollmentRequest, TokenRejectedError, check_enrollment
+from computemesh.driver.auth.lockout import Lockout, LockoutPolicy
 from computemesh.driver.auth.sessions import SessionStore
 from computemesh.driver.auth.tokens import RateLimiter, generate_token
 from computemesh.driver.state.caller import Caller, get_caller, set_caller
 from computemesh.driver.state.event_log import EventLog
 from computemesh.driver.state.model import LOCAL_ADMIN, RESERVED_NAMES, JournalRecord, Session, Token
 from computemesh.exceptions import AuthenticationError, RequestRejectedError
+from computemesh.net.address import get_address_group
 from computemesh.net.api_client import local_versions
 from computemesh.protocol.codec import to_builtins
 from computemesh.security.certificates import Peer, Role, create_csr, generate_key
@@ -54,6 +57,7 @@ class AuthConfig:
     max_clock_skew: float  # seconds
     enrollments_per_minute: int
     local_identities: Sequence[LocalIdentity] = ()
+    lockout: LockoutPolicy = field(default_factory=LockoutPolicy)
 
 
 class AuthService:
@@ -65,6 +69,7 @@ class AuthService:
         self._transaction = events.transaction
         self._clock = clock
         self._rate_limiter = RateLimiter(settings.enrollments_per_minute)
+        self._lockout = Lockout(settings.lockout)
         self._change_limiter = RateLimiter(CHANGES_PER_MINUTE, CHANGE_BURST_MINUTES)
         events.subscribe(self._count_change)
         self._versions = local_versions()
@@ -111,7 +116,7 @@ class AuthService:
 
     def enroll(self, request: EnrollmentRequest, address: str) -> dict[str, str]:
         """Exchange a token for a certificate."""
-        self._check_rate_limit(address)
+        self._check_token_use(address)
         admission, signed = self._admit(request, address)
         return {"role": admission.role, "name": admission.name, "certificate": signed.certificate.decode()}
 
@@ -120,7 +125,7 @@ class AuthService:
 
         The session is backed by a certificate whose key is discarded, so it expires and is revoked like any other.
         """
-        self._check_rate_limit(address)
+        self._check_token_use(address)
         csr = create_csr(generate_key(), "browser").decode()
         request = EnrollmentRequest(token, csr, self._clock(), self._versions, roles=(Role.USER, Role.ADMIN))
         admission, signed = self._admit(request, address)
@@ -128,7 +133,12 @@ class AuthService:
 
     def redeem_login_secret(self, secret: str, address: str) -> str:
         """Exchange the secret of a login link for a session cookie."""
-        return self.sessions.redeem(secret)
+        self._check_lockout(address)
+        try:
+            return self.sessions.redeem(secret)
+        except AuthenticationError:
+            self._count_failure(address)
+            raise
 
     def renew(self, peer: Peer, csr: str, address: str) -> dict[str, str]:
         """Issue a new certificate with the role and name of an authenticated peer."""
@@ -201,9 +211,24 @@ class AuthService:
             raise RequestRejectedError(f"Unknown token {identifier!r}. Run `mesh token list` to list tokens.", 404)
         self._record("token-revoked", f"Token {identifier} was revoked", identifier=identifier)
 
-    def _check_rate_limit(self, address: str) -> None:
-        if not self._rate_limiter.acquire(address, time.monotonic()):
+    def _check_token_use(self, address: str) -> None:
+        self._check_lockout(address)
+        if not self._rate_limiter.acquire(get_address_group(address), time.monotonic()):
             raise RequestRejectedError("Too many enrollments from this address. Try again in a minute.", 429)
+
+    def _check_lockout(self, address: str) -> None:
+        if seconds := math.ceil(self._lockout.get_remaining(get_address_group(address), time.monotonic())):
+            raise RequestRejectedError(
+                f"Tokens and login links from {address} are blocked after too many failed attempts. "
+                f"Try again in {seconds // 60} min {seconds % 60} s. Existing certificates still work.",
+                429,
+            )
+
+    def _count_failure(self, address: str) -> None:
+        group, policy = get_address_group(address), self.settings.lockout
+        if self._lockout.add_failure(group, time.monotonic()):
+            text = f"{group} is locked out of token use for {policy.duration:g} s after {policy.attempts} failures"
+            self._record("address-locked-out", text, address=group, duration=policy.duration)
 
     def _admit(self, request: EnrollmentRequest, address: str) -> tuple[Admission, SignedCertificate]:
         max_skew = self.settings.max_clock_skew
@@ -211,6 +236,8 @@ class AuthService:
             admission = check_enrollment(request, self._state, self._versions, self._clock(), address, max_skew)
         except RequestRejectedError as error:
             self._record("enrollment-rejected", f"Enrollment from {address} was rejected: {error}", address=address)
+            if isinstance(error, TokenRejectedError):
+                self._count_failure(address)
             raise
         token, role, name = admission.token, admission.role, admission.name
         signed = self._sign(request.request, role, name, address)

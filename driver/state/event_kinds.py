@@ -21,7 +21,7 @@ STATE_CHANGES = frozenset({
 DRIVER_EVENTS = frozenset({
     "driver-started", "driver-stopped", "journal-recovered", "scheduler-started", "scheduler-died", "cluster-failed",
     "enrollment-rejected", "user-enrolled", "login-link-created", "admin-policy-updated", "policy-rejected",
-    "node-alive", "node-suspected", "node-dead", "node-left", "node-event",
+    "address-locked-out", "node-alive", "node-suspected", "node-dead", "node-left", "node-event",
     "node-pause-requested", "node-resume-requested", "node-wake-requested",
     "worker-joined", "worker-left", "worker-unreachable",
     "task-stopped", "task-killed", "task-paused", "task-throttled", "task-resumed", "migration-requested",

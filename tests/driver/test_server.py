@@ -13,8 +13,9 @@ from tornado import netutil, web, websocket
 from computemesh.driver.api import base, server
 from computemesh.driver.api.base import ApiHandler
 from computemesh.driver.api.operations import operation
-from computemesh.driver.api.server import CONNECTION_SIZE, ApiServer, get_address_group
+from computemesh.driver.api.server import CONNECTION_SIZE, ApiServer
 from computemesh.driver.auth.ca import open_authority
+from computemesh.net.address import get_address_group
 from computemesh.security.certificates import Role, create_csr, generate_key, key_pem
 from computemesh.security.credentials import Identity, save_identity
 from computemesh.testing.waiting import async_wait_for
