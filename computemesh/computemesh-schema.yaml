@@ -106,6 +106,15 @@ properties:
                 type: [string, number]
                 format: duration
                 exclusiveMinimum: 0
+          allowed-networks:
+            description: >-
+              Networks in CIDR notation that may connect to the driver's ports. Empty allows all. The driver's own
+              machine is always allowed. A list also turns off `driver.announce`.
+            type: [array, string]
+            format: network
+            items:
+              type: string
+              format: network
           max-clock-skew:
             description: Maximum difference between the clocks of the driver and an enrolling machine.
             type: [string, number]

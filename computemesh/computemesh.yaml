@@ -21,6 +21,7 @@ computemesh:
       attempts: 5
       window: 5 minutes
       duration: 15 minutes
+    allowed-networks: []
     max-clock-skew: 5 minutes
   clusters:
     idle-timeout: 10 minutes

@@ -7,6 +7,7 @@ call `validate` at start. The getters also validate each value, because `dask.co
 from __future__ import annotations
 
 import difflib
+import ipaddress
 import logging
 import math
 import operator
@@ -37,6 +38,7 @@ _FORMATS = {
     "bytes": "a size such as '100 MB'",
     "duration": "a duration such as '2 s'",
     "fsspec-url": "a directory, or a URL with an fsspec protocol such as 's3://bucket/path'",
+    "network": "a network such as '10.0.0.0/8'",
     "x-display": "an X display such as ':0'",
 }
 _BOUNDS = {
@@ -244,6 +246,8 @@ def _parse_format(value: object, value_format: str) -> object:
 
             if not set(protocols) <= {*fsspec.available_protocols(), *fsspec.registry}:
                 raise ValueError(url)
+        case "network", str(network):
+            ipaddress.ip_network(network, strict=False)
         case "x-display", str(display) if ":" not in display:
             raise ValueError(display)
     return value

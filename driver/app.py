@@ -33,7 +33,7 @@ from computemesh.driver.nodes.announcement import announce
 from computemesh.driver.routes import create_api_application, create_dashboard_application
 from computemesh.driver.state.recovery import open_journal
 from computemesh.exceptions import ConfigurationError, DriverError
-from computemesh.net.address import format_address
+from computemesh.net.address import format_address, parse_networks
 from computemesh.net.discovery import local_tailscale_address, local_tailscale_name, tailscale_status
 from computemesh.sandbox.scheduler import choose_sandbox
 from computemesh.sandbox.selection import configured_layer
@@ -145,6 +145,7 @@ async def serve(listen: ListenConfig, ready: Callable[[Driver], None], stop: asy
         raise ConfigurationError(
             f"The driver and the scheduler cannot both listen on port {listen.port}. Use another --scheduler-port."
         )
+    networks = parse_networks(config.get_list("driver.allowed-networks"))
     with lock_home(listen.home):
         router_file = listen.home / "driver" / "router.pid"
         await stop_previous_router(router_file)
@@ -155,10 +156,10 @@ async def serve(listen: ListenConfig, ready: Callable[[Driver], None], stop: asy
         driver = create_driver(listen, datetime.datetime.now(datetime.UTC))
         application = create_api_application(driver, dashboard)
         context = driver.identity.server_context(optional=True)  # browsers and new nodes have no client certificate
-        servers = [ApiServer(application, context)]
+        servers = [ApiServer(application, context, networks)]
         servers[0].add_sockets(api_sockets)
         if dashboard is not None:
-            servers.append(ApiServer(create_dashboard_application(driver), dashboard.context()))
+            servers.append(ApiServer(create_dashboard_application(driver), dashboard.context(), networks))
             servers[1].add_sockets(dashboard_sockets)
         sockets = driver.clusters.context.sockets
         router = asyncio.create_task(run_router(scheduler_sockets, sockets, router_file))
@@ -198,7 +199,8 @@ def run(listen: ListenConfig, ready: Callable[[Driver], None]) -> None:
 
 
 def _announce_if_enabled(listen: ListenConfig, pin: str) -> contextlib.AbstractAsyncContextManager[None]:
-    if not config.get("driver.announce"):
+    # Multicast DNS responses reach the whole link, so they cannot be limited to the allowed networks.
+    if not config.get("driver.announce") or config.get_list("driver.allowed-networks"):
         return contextlib.nullcontext()
     # Overlay networks such as Tailscale have no multicast, so their address is announced on the other interfaces.
     return announce(_detect_address(listen.host), listen.port, pin, "" if listen.name else listen.host)

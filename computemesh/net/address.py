@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import ipaddress
-from collections.abc import Iterable
+import socket
+from collections.abc import Iterable, Sequence
 
 from computemesh.exceptions import DriverError
 
@@ -61,6 +62,17 @@ def is_in_networks(address: str, networks: Iterable[Network]) -> bool:
     """Return whether an IP address is in one of `networks`."""
     ip = _parse_ip(address)
     return any(ip in network for network in networks)
+
+
+def is_peer_allowed(connection: socket.socket, networks: Sequence[Network]) -> bool:
+    """Return whether an accepted connection comes from this machine or from `networks`. No networks allow all."""
+    if not networks:
+        return True
+    try:
+        peer, local = connection.getpeername()[0], connection.getsockname()[0]
+    except OSError:  # The peer has already closed the connection.
+        return False
+    return peer == local or _parse_ip(peer).is_loopback or is_in_networks(peer, networks)
 
 
 def get_address_group(address: str) -> str:

@@ -103,6 +103,11 @@ def translate_connection_error(error: OSError, host: str, port: int) -> DriverEr
         return AuthenticationError(
             f"The server at {address} is not the driver of this mesh: {reason}. Check the address and port."
         )
+    if isinstance(error, ssl.SSLEOFError | ConnectionResetError):
+        return DriverUnreachableError(
+            f"The driver at {address} cannot be reached: it closed the connection. Check the port, and that "
+            "computemesh.driver.allowed-networks on the driver is empty or includes this machine."
+        )
     if isinstance(error, ssl.SSLError):
         if "ALERT" in str(error.reason or error).upper():  # A TLS alert means that the peer aborted the handshake.
             return AuthenticationError(

@@ -19,14 +19,14 @@ import logging
 import socket
 import ssl
 import time
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Sequence
 from typing import Any
 
 from tornado import httputil, iostream
 from tornado.httpserver import HTTPServer
 
 from computemesh.driver.api.base import MAX_BODY_SIZE
-from computemesh.net.address import get_address_group
+from computemesh.net.address import Network, get_address_group, is_peer_allowed
 from computemesh.security.certificates import parse_peer
 
 logger = logging.getLogger(__name__)
@@ -236,10 +236,15 @@ class ApiServer(HTTPServer):
     application : tornado.web.Application
     context : ssl.SSLContext
         Verifies the client certificates, if it requests any.
+    allowed_networks : sequence of networks, optional
+        Connections from other machines outside these networks are closed before the TLS handshake.
     """
 
     def initialize(  # type: ignore[override]
-        self, application: httputil.HTTPServerConnectionDelegate, context: ssl.SSLContext
+        self,
+        application: httputil.HTTPServerConnectionDelegate,
+        context: ssl.SSLContext,
+        allowed_networks: Sequence[Network] = (),
     ) -> None:
         """Set the limits of a single request."""
         super().initialize(
@@ -250,10 +255,17 @@ class ApiServer(HTTPServer):
             body_timeout=BODY_TIMEOUT,
         )
         self._context, self._budgets = context, _Budgets()
+        self._allowed_networks, self._warn_after = allowed_networks, 0.0
 
     def handle_stream(self, stream: iostream.IOStream, address: tuple[Any, ...]) -> None:
         """Start TLS on a new connection."""
         sock: socket.socket = stream.socket
+        if not is_peer_allowed(sock, self._allowed_networks):
+            if time.monotonic() >= self._warn_after:
+                self._warn_after = time.monotonic() + WARNING_INTERVAL
+                logger.warning("Closed a connection from %s, which is not in driver.allowed-networks.", address[0])
+            sock.close()
+            return
         try:
             tls = self._context.wrap_socket(sock, server_side=True, do_handshake_on_connect=False)
         except OSError:  # The client has already closed the connection.

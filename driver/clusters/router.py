@@ -14,7 +14,10 @@ import socket
 import ssl
 import sys
 from collections import Counter
+from collections.abc import Sequence
 from pathlib import Path
+
+from computemesh.net.address import Network, is_peer_allowed, parse_networks
 
 CLUSTER_ID_PATTERN = re.compile(r"[a-z0-9][a-z0-9-]{0,62}")
 HANDSHAKE_TIMEOUT = 10.0
@@ -92,8 +95,8 @@ async def _route(connection: socket.socket, directory: Path, unread: Counter[str
                     unread -= Counter([name])  # This also removes a count of zero.
 
 
-async def serve(listener: socket.socket, directory: Path) -> None:
-    """Route the connections of a listening socket until cancelled."""
+async def serve(listener: socket.socket, directory: Path, allowed_networks: Sequence[Network] = ()) -> None:
+    """Route the allowed connections of a listening socket until cancelled."""
     listener.setblocking(False)
     unread = Counter[str]()
     async with asyncio.TaskGroup() as routes:
@@ -103,11 +106,14 @@ async def serve(listener: socket.socket, directory: Path) -> None:
             except OSError:  # for example, too many open files
                 await asyncio.sleep(RETRY_INTERVAL)
             else:
-                routes.create_task(_route(connection, directory, unread))
+                if is_peer_allowed(connection, allowed_networks):
+                    routes.create_task(_route(connection, directory, unread))
+                else:
+                    connection.close()
 
 
-async def _run(listeners: list[int], directory: Path, orphan_timeout: float) -> None:
-    servers = [asyncio.create_task(serve(socket.socket(fileno=fd), directory)) for fd in listeners]
+async def _run(listeners: list[int], directory: Path, orphan_timeout: float, networks: Sequence[Network]) -> None:
+    servers = [asyncio.create_task(serve(socket.socket(fileno=fd), directory, networks)) for fd in listeners]
     # This returns when the driver exits. A thread could keep the port open after the process appears to have exited.
     await _wait_until_readable(sys.stdin.fileno())
     await asyncio.wait(servers, timeout=orphan_timeout)
@@ -127,9 +133,10 @@ def _main() -> None:
     parser.add_argument("directory", type=Path, help="directory of the schedulers' sockets")
     parser.add_argument("orphan_timeout", type=float, help="seconds to continue after standard input has closed")
     parser.add_argument("listeners", type=int, nargs="+", help="descriptors of the listening sockets")
+    parser.add_argument("--allow", nargs="*", default=(), help="networks that may connect, by default all")
     args = parser.parse_args()
     raise_file_limit()  # Sockets that a scheduler has not received yet count toward this limit.
-    asyncio.run(_run(args.listeners, args.directory, args.orphan_timeout))
+    asyncio.run(_run(args.listeners, args.directory, args.orphan_timeout, parse_networks(args.allow)))
 
 
 if __name__ == "__main__":

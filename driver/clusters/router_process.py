@@ -34,6 +34,7 @@ async def run_router(listeners: Sequence[socket.socket], directory: Path, state_
     """Run the router on `listeners` until cancelled. `directory` contains the schedulers' sockets."""
     fds = [listener.fileno() for listener in listeners]
     arguments = [str(directory), str(config.get_seconds("driver.scheduler-orphan-timeout")), *map(str, fds)]
+    arguments += ["--allow", *config.get_list("driver.allowed-networks")]
     while True:
         try:
             status = await _run_once(arguments, fds, state_file)

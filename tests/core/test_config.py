@@ -125,6 +125,8 @@ def test_every_key_is_described_and_checked(key):
         ("placement.task-defaults.gpus", "1", "'gpus'"),
         ("agent.task-limits.read", "data", "an absolute path"),
         ("agent.task-limits.read", "['/data', 'data']", "read[1] is 'data'"),
+        ("driver.allowed-networks", "office", "a network"),
+        ("driver.allowed-networks", "['10.0.0.0/33']", "networks[0] is '10.0.0.0/33'"),
         ("agent.displays", "['0']", "an X display"),
     ],
 )
