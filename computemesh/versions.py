@@ -34,10 +34,10 @@ def format_protocol_mismatch(peer: int, driver: int) -> str:
 
 def within_version_skew(left: str, right: str) -> bool:
     """Return whether the major versions are equal and the minor versions differ by at most one."""
-    from packaging.version import InvalidVersion, Version
+    from packaging.version import Version
 
     try:
         first, second = Version(left), Version(right)
-    except InvalidVersion:
+    except ValueError:  # This includes a number with thousands of digits, which is not an `InvalidVersion`.
         return left == right
     return first.major == second.major and abs(first.minor - second.minor) <= 1

@@ -80,6 +80,7 @@ def make_state(*tokens):
     [
         (make_request(token="zzz.secret"), 403, "not known"),
         (make_request(token=""), 403, "not known"),
+        (make_request(versions=Versions("9" * 5000, "", "")), 426, "incompatible"),
         (
             make_request(versions=Versions("0.3.0", "2026.8.0", "3.11")),
             426,
