@@ -1,4 +1,4 @@
-"""A content-addressed store. It holds the wheels of environments and the staged files of workspaces."""
+"""A content-addressed store. It holds wheels, the files of batch jobs and the staged files of workspaces."""
 
 from __future__ import annotations
 
@@ -117,6 +117,13 @@ class ContentStore:
                 self._locate(digest).unlink()
                 self._used -= charged
 
+    def prune(self, unused_since: float) -> None:
+        """Remove the objects that are not in use and were last used before a time, in seconds since the epoch."""
+        keep = set(self._in_use())
+        for digest in self._list_sizes():
+            if digest not in keep and (path := self._locate(digest)).stat().st_mtime < unused_since:
+                path.unlink()
+
     def _finish_upload(self, upload: Upload) -> None:
         if upload in self._uploads:
             self._uploads.remove(upload)
@@ -147,6 +154,11 @@ class Upload:
         """Append data."""
         self._digest.update(chunk)
         self._file.write(chunk)
+
+    def sync(self) -> None:
+        """Write the data to disk. This can run in another thread."""
+        self._file.flush()
+        os.fsync(self._file.fileno())
 
     def commit(self) -> None:
         """Store the object. Raise `ValueError` if its digest is wrong."""
