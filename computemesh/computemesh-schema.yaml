@@ -171,6 +171,32 @@ properties:
             description: >-
               Whether several users may have clusters although the driver's machine cannot isolate their schedulers.
             type: boolean
+      jobs:
+        description: Settings of the queue for batch jobs, read on the driver.
+        type: object
+        properties:
+          lease-timeout:
+            description: >-
+              Time without a heartbeat after which a node's tasks are requeued. Use several times
+              `driver.heartbeat-interval`.
+            type: [string, number]
+            format: duration
+            exclusiveMinimum: 0
+          retention:
+            description: How long a finished job is kept, with its results, logs and files.
+            type: [string, number]
+            format: duration
+            exclusiveMinimum: 0
+          record-limit:
+            description: Space per user for payloads, results and logs in the state store.
+            type: [string, number]
+            format: bytes
+            minimum: 0
+          file-limit:
+            description: Disk space per user for input and output files.
+            type: [string, number]
+            format: bytes
+            minimum: 0
       pools:
         description: >-
           Membership rules by pool name, such as `gpu: "vram >= 8GB"` or `night: "calendar('weekdays 18:00-08:00')"`.

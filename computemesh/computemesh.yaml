@@ -32,6 +32,11 @@ computemesh:
     certificate-lifetime: 1 day
     scheduler-memory: 4 GB
     allow-unsandboxed: false
+  jobs:
+    lease-timeout: 30 s
+    retention: 7 days
+    record-limit: 2 GB
+    file-limit: 20 GB
   pools: {}
   sites: {}
   savings:

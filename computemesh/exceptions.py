@@ -37,6 +37,10 @@ class InvalidRequirementError(ComputeMeshError, ValueError):
     """A task requirement or option is invalid."""
 
 
+class InvalidJobError(ComputeMeshError, ValueError):
+    """A batch job has an invalid payload, file or option."""
+
+
 class ConfigurationError(ComputeMeshError, ValueError):
     """A setting, command option or configuration file is invalid."""
 

@@ -16,6 +16,7 @@ from computemesh.driver.auth.tokens import RateLimiter
 from computemesh.driver.clusters.cluster import MAX_EVENT_SIZE, MAX_EVENTS_PER_MINUTE
 from computemesh.driver.clusters.service import ClusterService
 from computemesh.driver.environments.libraries import LibraryService
+from computemesh.driver.jobs.dispatcher import Dispatcher
 from computemesh.driver.nodes.policy import AdminPolicy
 from computemesh.driver.nodes.processes import ProcessService
 from computemesh.driver.nodes.registry import AgentConnection, ConnectedAgents
@@ -39,6 +40,7 @@ from computemesh.protocol.agent import (
     Welcome,
 )
 from computemesh.protocol.base import Message, NodeEvent
+from computemesh.protocol.batch import ClaimTasks, TaskFinished, TaskOutput
 from computemesh.protocol.codec import to_builtins
 from computemesh.protocol.scheduler import WorkerDied
 from computemesh.versions import check_versions
@@ -60,6 +62,7 @@ class AgentService:
     policy: AdminPolicy
     versions: Versions
     libraries: LibraryService
+    dispatcher: Dispatcher
     _event_limiter: RateLimiter = field(default_factory=lambda: RateLimiter(MAX_EVENTS_PER_MINUTE), init=False)
 
     def connect(self, name: str, hello: Hello, connection: AgentConnection) -> None:
@@ -89,6 +92,7 @@ class AgentService:
         self.nodes.mark_connected(name, hello.incarnation, connection.address)
         self.allocations.handle_connect(name)
         self.libraries.handle_connect(name)
+        self.dispatcher.handle_connection_change(name)
 
     def flush_pending(self, name: str) -> None:
         """Send the migration commands that were queued while an agent was disconnected."""
@@ -99,10 +103,12 @@ class AgentService:
         """Handle a closed connection. `reason` is None unless the agent announced that it is leaving."""
         if not self.connections.remove(name, connection) or name not in self.events.state.nodes:
             return
+        self.dispatcher.handle_connection_change(name)
         if reason is None:
             self.nodes.mark_disconnected(name, incarnation)
         else:
             self.nodes.mark_left(name, reason)
+            self.dispatcher.interrupt_node(name, f"{name} left the mesh.")
 
     def remove_from_mesh(self, name: str) -> None:
         """Remove a revoked node and make its agent exit. Do nothing if `name` is not a node."""
@@ -135,6 +141,8 @@ class AgentService:
             case LibraryReport():
                 self.libraries.handle_report(name, message)
                 self.clusters.context.changed.set()
+            case ClaimTasks() | TaskOutput() | TaskFinished():
+                self.dispatcher.handle_message(name, message)
             case MigrationStatus():
                 self._handle_migration_status(name, message)
             case Leaving(permanent=True):
@@ -149,6 +157,7 @@ class AgentService:
         self.nodes.registry.record_heartbeat(name, time.monotonic(), heartbeat)
         self.nodes.dirty = True
         self.allocations.handle_heartbeat(name, allocations, availability != (runtime.harvest, runtime.task_allowlist))
+        self.dispatcher.handle_heartbeat(name, heartbeat.leases)
         node = self.nodes.get(name)
         self.usage.add_samples(node.info, runtime.incarnation, heartbeat.sequence, heartbeat.samples, time.time())
         return HeartbeatAck(

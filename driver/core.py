@@ -26,6 +26,11 @@ from computemesh.driver.deploy.rolling_upgrade import UpgradeService
 from computemesh.driver.environments.libraries import LibraryService
 from computemesh.driver.environments.named import NamedEnvironments, list_used_wheels
 from computemesh.driver.environments.wheels import WheelStore
+from computemesh.driver.jobs.dispatcher import Dispatcher
+from computemesh.driver.jobs.files import JobFileStore
+from computemesh.driver.jobs.queries import list_used_files
+from computemesh.driver.jobs.queue import JobQueue
+from computemesh.driver.jobs.service import JobService
 from computemesh.driver.nodes.policy import AdminPolicy
 from computemesh.driver.nodes.processes import ProcessService
 from computemesh.driver.nodes.registry import ConnectedAgents
@@ -40,6 +45,7 @@ from computemesh.security.credentials import load_identity
 logger = logging.getLogger(__name__)
 
 MAINTENANCE_INTERVAL = 3600.0
+REVOCATION_CHECK_INTERVAL = 2.0
 
 
 @dataclass(frozen=True)
@@ -71,7 +77,8 @@ class Driver:
         self.nodes = nodes = NodeService(events)
         self.processes = ProcessService(connections.send)
         self.policy = AdminPolicy(directory / "policy.toml", events.record)
-        self.wheels = WheelStore(directory / "wheels", lambda user: list_used_wheels(events.state, user))
+        self._queue = JobQueue(journal.store, config.get_bytes("jobs.record-limit"))
+        self.wheels = WheelStore(directory / "wheels", self._list_used_wheels)
         self.environments = NamedEnvironments(events, self.wheels)
         self.libraries = LibraryService(events, nodes, connections.send)
         context = ClusterContext(
@@ -88,7 +95,10 @@ class Driver:
             get_libraries=self.libraries.get_importable,
         )
         self.clusters = ClusterService(context, self.wheels)
-        self.allocations = AllocationService(self.clusters)
+        files = JobFileStore(directory / "job-files", self._list_used_files)
+        dispatcher = Dispatcher(self._queue, files, nodes, events, connections.send, context.changed.set)
+        self.jobs = JobService(dispatcher, files, self.wheels, nodes, events)
+        self.allocations = AllocationService(self.clusters, dispatcher.shares, dispatcher.count_running)
         self.agents = AgentService(
             events,
             nodes,
@@ -100,6 +110,7 @@ class Driver:
             self.policy,
             self.versions,
             self.libraries,
+            dispatcher,
         )
         self.wake_on_lan = WakeOnLan(
             nodes.get_all,
@@ -128,6 +139,9 @@ class Driver:
             _repeat(HEALTH_CHECK_INTERVAL, self.nodes.check_health, self.libraries.sync),
             _repeat(CHECK_INTERVAL, self.clusters.check),
             self.allocations.run(),
+            self.jobs.dispatcher.run(),
+            _repeat(REVOCATION_CHECK_INTERVAL, self.jobs.cancel_revoked),
+            _repeat(MAINTENANCE_INTERVAL, self.jobs.prune),
             _repeat(HEALTH_CHECK_INTERVAL, self._flush_usage),
             _repeat(HEALTH_CHECK_INTERVAL, self.policy.reload, self.events.snapshot_if_due),
             _repeat(MAINTENANCE_INTERVAL, self._prune_usage, self.events.compact, self.auth.renew_local_identities),
@@ -155,7 +169,22 @@ class Driver:
 
     async def _fetch_demand(self) -> list[Demand]:
         responses = await self.clusters.request_all("demand")
-        return [demand for cluster, response in responses for demand in parse_demand(cluster.user, response)]
+        demands = [demand for cluster, response in responses for demand in parse_demand(cluster.user, response)]
+        return [*demands, *self.jobs.list_demand()]
+
+    def may_download_wheels(self, node: str, user: str) -> bool:
+        """Return whether a node runs a worker or a batch task of `user`."""
+        leases = self.jobs.dispatcher.list_leases(node)
+        return self.clusters.has_allocation(node, user) or any(job.user == user for _, job in leases)
+
+    def _list_used_wheels(self, user: str) -> set[str]:
+        specs = [job.spec.environment for job in self._queue.state.jobs.values() if job.user == user]
+        of_jobs = {package.sha256 for spec in specs if spec is not None for package in spec.packages}
+        return list_used_wheels(self.events.state, user) | of_jobs
+
+    def _list_used_files(self, user: str) -> set[str]:
+        with self._queue.store.read() as connection:
+            return list_used_files(connection, user)
 
 
 async def _repeat(interval: float, *callbacks: Callable[[], object]) -> None:

@@ -17,9 +17,25 @@ from computemesh.driver.api.clusters import (
     ClusterOptionsHandler,
     ClustersHandler,
 )
+from computemesh.driver.api.credits import (
+    CreditGrantsHandler,
+    CreditHistoryHandler,
+    CreditSettingsHandler,
+    CreditsHandler,
+)
 from computemesh.driver.api.events import AuditHandler, EventsHandler
 from computemesh.driver.api.feed import FeedSocket
 from computemesh.driver.api.install import InstallScriptHandler, UpgradeHandler, WheelHandler
+from computemesh.driver.api.jobs import (
+    CancelJobHandler,
+    JobFileHandler,
+    JobHandler,
+    JobLogsHandler,
+    JobsHandler,
+    JobSpecHandler,
+    JobTasksHandler,
+    RetryJobHandler,
+)
 from computemesh.driver.api.libraries import (
     EnvironmentHandler,
     EnvironmentsHandler,
@@ -53,8 +69,9 @@ from computemesh.driver.api.tasks import (
     TaskQueryHandler,
 )
 from computemesh.driver.api.tokens import TokenHandler, TokensHandler
+from computemesh.driver.api.transfers import UploadHandler
 from computemesh.driver.api.websockets import AgentSocket
-from computemesh.driver.api.wheels import MissingWheelsHandler, WheelDownloadHandler, WheelUploadHandler
+from computemesh.driver.api.wheels import MissingWheelsHandler, WheelDownloadHandler
 from computemesh.driver.core import Driver
 from computemesh.driver.dashboard.endpoint import DashboardEndpoint, LoginLinkHandler
 from computemesh.driver.dashboard.page import page_routes
@@ -75,6 +92,8 @@ def create_api_application(driver: Driver, endpoint: DashboardEndpoint | None) -
     """Return the application for the driver's main port: the API and the dashboard."""
     events, nodes, clusters = driver.events, driver.nodes, {"clusters": driver.clusters}
     environments = {"environments": driver.environments, "libraries": driver.libraries}
+    jobs = {"jobs": driver.jobs}
+    node_queries = {"nodes": nodes, "allocations": driver.allocations, **jobs}
     routes: list[Route] = [
         (r"/v1/openapi.json", OpenApiHandler, {}),
         (r"/v1/enroll", EnrollHandler, {}),
@@ -88,8 +107,8 @@ def create_api_application(driver: Driver, endpoint: DashboardEndpoint | None) -
         (r"/v1/summary", ClusterSummaryHandler, {"nodes": nodes, "workload": driver.topics.workload}),
         (r"/v1/throughput", ThroughputHandler, {}),
         (r"/v1/agent", AgentSocket, {"events": events, "agents": driver.agents}),
-        (r"/v1/nodes", NodesHandler, {"nodes": nodes, "allocations": driver.allocations}),
-        (r"/v1/nodes/([^/]+)", NodeHandler, {"nodes": nodes, "events": events, "allocations": driver.allocations}),
+        (r"/v1/nodes", NodesHandler, node_queries),
+        (r"/v1/nodes/([^/]+)", NodeHandler, {"events": events, **node_queries}),
         (r"/v1/clusters", ClustersHandler, clusters),
         (r"/v1/clusters/([^/]+)", ClusterHandler, clusters),
         (r"/v1/clusters/([^/]+)/credentials", ClusterCredentialsHandler, clusters),
@@ -109,12 +128,25 @@ def create_api_application(driver: Driver, endpoint: DashboardEndpoint | None) -
         (r"/v1/environments/([^/]+)/use", UseEnvironmentHandler, environments),
         (r"/v1/libraries", LibrariesHandler, environments),
         (r"/v1/wheels", MissingWheelsHandler, {"wheels": driver.wheels}),
-        (r"/v1/wheels/([^/]+)", WheelUploadHandler, {"wheels": driver.wheels}),
+        (r"/v1/wheels/([^/]+)", UploadHandler, {"store": driver.wheels}),
         (
             r"/v1/wheels/([^/]+)/([^/]+)",
             WheelDownloadHandler,
-            {"wheels": driver.wheels, "may_download": driver.clusters.has_allocation},
+            {"wheels": driver.wheels, "may_download": driver.may_download_wheels},
         ),
+        (r"/v1/jobs", JobsHandler, jobs),
+        (r"/v1/jobs/([^/]+)", JobHandler, jobs),
+        (r"/v1/jobs/([^/]+)/cancel", CancelJobHandler, jobs),
+        (r"/v1/jobs/([^/]+)/retry", RetryJobHandler, jobs),
+        (r"/v1/jobs/([^/]+)/tasks", JobTasksHandler, jobs),
+        (r"/v1/jobs/([^/]+)/logs", JobLogsHandler, jobs),
+        (r"/v1/jobs/([^/]+)/spec", JobSpecHandler, jobs),
+        (r"/v1/jobs/([^/]+)/files/([^/]+)", JobFileHandler, {"store": driver.jobs.files, **jobs}),
+        (r"/v1/job-files/([^/]+)", UploadHandler, {"store": driver.jobs.files}),
+        (r"/v1/credits", CreditsHandler, jobs),
+        (r"/v1/credits/history", CreditHistoryHandler, jobs),
+        (r"/v1/credits/grants", CreditGrantsHandler, jobs),
+        (r"/v1/credits/settings", CreditSettingsHandler, jobs),
         (r"/metrics", MetricsHandler, {"nodes": nodes, "clusters": driver.clusters, "usage": driver.usage}),
         (r"/install.sh", InstallScriptHandler, {"installer": driver.installer}),
         (r"/install/([\w.-]+)", WheelHandler, {"installer": driver.installer}),

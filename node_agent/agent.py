@@ -22,6 +22,7 @@ from computemesh.node_agent.allocations.manager import AllocationHooks, Allocati
 from computemesh.node_agent.allocations.sandboxes import SandboxFactory
 from computemesh.node_agent.availability.controller import AvailabilityConfig, AvailabilityController, current_time
 from computemesh.node_agent.availability.enforcer import PolicyEnforcer
+from computemesh.node_agent.batch.manager import BatchHooks, describe_support
 from computemesh.node_agent.connection.client import Outbox
 from computemesh.node_agent.connection.reconnect import NetworkChangeMonitor, SleepDetector
 from computemesh.node_agent.connection.session import DriverSession
@@ -44,6 +45,7 @@ from computemesh.node_agent.status import StatusSnapshot
 from computemesh.node_agent.workspace.support import WorkspaceSupport
 from computemesh.protocol import agent as messages
 from computemesh.protocol.base import Message, NodeEvent
+from computemesh.protocol.batch import BatchCommand
 from computemesh.sandbox.layers import Sandbox
 from computemesh.security.allowlist import AllowlistUpdate
 from computemesh.security.credentials import Identity
@@ -228,6 +230,7 @@ class Agent:
             self.controller.set_admin_rules(message.rules)
             self.migration.manager.resend_statuses()
             self.allocations.library.resend()
+            self.allocations.batch.handle_connect()
             if self.config.self_test:
                 self._stop.set()
         elif isinstance(message, messages.PolicyUpdate):
@@ -239,6 +242,8 @@ class Agent:
         elif isinstance(message, messages.SetAllocations):
             self.allocations.set_slots(message)
             self.migration.manager.remove_clusters(message.stopped)
+        elif isinstance(message, BatchCommand):
+            self.allocations.batch.handle_message(message)
         elif isinstance(message, messages.SetLibrary):
             self.allocations.library.configure(message)
         elif isinstance(message, messages.MigrationCommand):
@@ -264,6 +269,7 @@ class Agent:
             allocations=self.allocations.describe(),
             migration_address=self.migration.address,
             matmul=self.benchmark.speed,
+            leases=self.allocations.batch.leases,
         )
 
     def _make_status(self, sample: Sample) -> StatusSnapshot:
@@ -271,7 +277,7 @@ class Agent:
             name=self.config.identity.name,
             driver=self.session.reconnector.identity.driver,
             connected=self.session.reconnector.connected,
-            users=tuple(sorted({allocation.user for allocation in self.allocations})),
+            users=tuple(sorted({item.user for item in self.allocations}.union(self.allocations.batch.allocations))),
             state=self.enforcer.state,
             tasks=self.allocations.running_tasks,
             cpu_mesh=sample.cpu_mesh,
@@ -291,6 +297,10 @@ class Agent:
             "connected": self.session.reconnector.connected,
             "tasks": self.allocations.running_tasks,
             "allocations": [{**asdict(item.describe()), "user": item.user} for item in self.allocations],
+            "batch_tasks": [
+                {"user": item.task.user, "job": item.task.job, "index": item.task.index}
+                for item in self.allocations.batch.attempts
+            ],
             "pid": os.getpid(),
             "migration_policy_unmet": expects_migration and not self.migration.address,
         }
@@ -313,6 +323,7 @@ def create_agent(
     get_capacity = partial(apply_policy, config.capacity, config.info, total_memory=config.total_memory)
     capacity, info = get_capacity(controller.policy)
     info = replace(info, wake_on_lan=make_wake_on_lan_info(controller.policy, controller.paused, list_interfaces()))
+    info = replace(info, batch=describe_support(controller.policy))
     session = DriverSession(identity, info, outbox, random)
     send = session.connection.send
 
@@ -330,7 +341,8 @@ def create_agent(
     sandboxes = SandboxFactory(config.sandbox, config.home / "node" / "user-ids.json")
     environments = default_directory(config.home)
     workspaces = WorkspaceSupport(resources.node, config.home)
-    allocations = AllocationManager(resources, sandboxes, environments, info.cuda, hooks, random, workspaces)
+    batch = BatchHooks(send, lambda: session.connection.info, lambda: session.reconnector.identity)
+    allocations = AllocationManager(resources, sandboxes, environments, info.cuda, hooks, random, workspaces, batch)
     migration = MigrationIntegration(identity, resources, allocations, environments, send, random)
     activity = ActivityMonitor(
         [] if dedicated else [*desktop.open_activity_sources(), resources.bandwidth.detect_owner_traffic]

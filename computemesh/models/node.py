@@ -88,6 +88,17 @@ def enclosing_sites(site: str) -> tuple[str, ...]:
 
 
 @dataclass(frozen=True, slots=True)
+class BatchSupport:
+    """The batch tasks that a node can run, and its owner's limits for them."""
+
+    executors: tuple[str, ...]
+    max_tasks: int | None = None
+    """Limit for the tasks of all users that run at once. None leaves only the limit of the slots."""
+    timeout: float | None = None
+    """Seconds after which the node kills a task. None means no limit."""
+
+
+@dataclass(frozen=True, slots=True)
 class NodeInfo:
     """Hardware, software and labels of a node, as reported by its agent on connecting."""
 
@@ -132,6 +143,8 @@ class NodeInfo:
     """None unless the owner allows Wake-on-LAN."""
     packages: dict[str, str] | None = None
     """Versions of the installed Python packages by normalized name, or None if unknown."""
+    batch: BatchSupport | None = None
+    """None if the node cannot run batch tasks."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -140,7 +140,7 @@ def _request(connection: http.client.HTTPSConnection, method: str, path: str, bo
     """Send one request, close the connection, and return the decoded JSON response."""
     host, port = connection.host, connection.port
     try:
-        data = None if body is None else json.dumps(body).encode()
+        data = body if isinstance(body, bytes | None) else json.dumps(body).encode()
         connection.request(method, _quote_path(path), data, {"content-type": "application/json"})
         response = connection.getresponse()
         text = response.read()
@@ -313,8 +313,8 @@ class DriverClient:
         """Send a GET request and return the decoded response."""
         return _request(self._connect(None), "GET", path)
 
-    def post(self, path: str, body: Mapping[str, Any] | None = None, timeout: float | None = None) -> Any:
-        """Send `body` as JSON in a POST request and return the decoded response."""
+    def post(self, path: str, body: Mapping[str, Any] | bytes | None = None, timeout: float | None = None) -> Any:
+        """Send `body`, which may already be encoded, as JSON in a POST request and return the decoded response."""
         return _request(self._connect(timeout), "POST", path, body or {})
 
     def delete(self, path: str) -> Any:

@@ -17,6 +17,7 @@ from computemesh.policy.values import (
     UNLIMITED,
     NameFilter,
     parse_bool,
+    parse_count,
     parse_dates,
     parse_executors,
     parse_names,
@@ -26,6 +27,7 @@ from computemesh.policy.values import (
     parse_rate,
     parse_size,
     parse_temperature,
+    parse_timeout,
     parse_timezone,
     parse_windows,
 )
@@ -66,6 +68,8 @@ class Policy:
     pools: NameFilter = None
     executors: NameFilter = None
     migratable: bool = False
+    max_batch_tasks: float = float("inf")
+    batch_timeout: float = float("inf")
     suspend_after: float = 0.0
     resume_after: float = 30.0
     evict_after: float = 60.0
@@ -133,6 +137,8 @@ def _format_allowlist(value: NameFilter) -> str:
 # Parser and formatter of each value type
 _BOOL = parse_bool, lambda value: "yes" if value else "no"
 _CALENDAR = parse_windows, attrgetter("text")
+_COUNT = parse_count, lambda value: UNLIMITED if value == float("inf") else f"{value:g}"
+_TIMEOUT = parse_timeout, lambda value: UNLIMITED if value == float("inf") else _format_duration(value)
 _DURATION = parse_period, _format_duration
 _EXECUTORS = parse_executors, _format_allowlist
 _NAMES = parse_names, _format_allowlist
@@ -163,6 +169,8 @@ FIELDS = (
     PolicyField("pools", "pools whose tasks may run here", ["night"], _intersect, *_NAMES),
     PolicyField("executors", "allowed executors: thread, process", ["process"], _intersect, *_EXECUTORS),
     PolicyField("migratable", "run every task in a process that can migrate", False, or_, *_BOOL),
+    PolicyField("max-batch-tasks", "batch tasks that may run at once", "2", min, *_COUNT),
+    PolicyField("batch-timeout", "run time after which a batch task is killed", "4 h", min, *_TIMEOUT),
     PolicyField("suspend-after", "duration of your input before tasks are suspended", "0 s", min, *_DURATION),
     PolicyField("resume-after", "time without input before suspended tasks resume", "30 s", max, *_DURATION),
     PolicyField("evict-after", "time before suspended tasks are evicted", "1 min", min, *_DURATION),

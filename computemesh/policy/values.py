@@ -31,6 +31,24 @@ def parse_period(value: object) -> float:
     return seconds
 
 
+def parse_timeout(value: object) -> float:
+    """Parse a positive duration into seconds. ``any`` is infinite."""
+    if str(value).strip().lower() == UNLIMITED:
+        return float("inf")
+    if not (seconds := parse_period(value)):
+        raise ValueError("Use a duration above 0, or 'any'.")
+    return seconds
+
+
+def parse_count(value: object) -> float:
+    """Parse a whole number of 0 or more. ``any`` is infinite."""
+    if (text := str(value).strip().lower()) == UNLIMITED:
+        return float("inf")
+    if not (text.isascii() and text.isdecimal() and len(text) < 7):
+        raise ValueError("Use a whole number such as 2, or 'any'.")
+    return int(text)
+
+
 def parse_percent(value: object) -> float:
     """Parse ``"60 %"`` or ``60`` into percent."""
     try:

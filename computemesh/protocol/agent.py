@@ -27,6 +27,7 @@ from computemesh.models.node import (
 )
 from computemesh.models.workspace import WorkspaceSpec
 from computemesh.protocol.base import Message, NodeEvent
+from computemesh.protocol.batch import BatchCommand, BatchReport
 from computemesh.security.allowlist import AllowlistUpdate
 
 WORKER_DIED = "worker-died"
@@ -64,6 +65,8 @@ class Heartbeat(Message, frozen=True, kw_only=True, tag="heartbeat"):
     migration_address: str = ""
     """``host:port`` for incoming migrations, or empty if the node cannot accept them."""
     matmul: MatmulSpeed | None = None
+    leases: tuple[str, ...] = ()
+    """The leases of batch tasks that the agent renews."""
 
 
 class Leaving(Message, frozen=True, kw_only=True, tag="leaving"):
@@ -155,7 +158,7 @@ class LibraryReport(Message, frozen=True, kw_only=True, tag="library-report"):
 
 
 ProcessReport = ProcessList | CommandAck
-AgentToDriver = Hello | Heartbeat | NodeEvent | Leaving | MigrationStatus | ProcessReport | LibraryReport
+AgentToDriver = Hello | Heartbeat | NodeEvent | Leaving | MigrationStatus | ProcessReport | LibraryReport | BatchReport
 
 # Driver to agent
 
@@ -207,6 +210,8 @@ class SetAllocations(Message, frozen=True, kw_only=True, tag="set-allocations"):
     """Removed clusters whose schedulers no longer exist. Their workers are killed without copying their results."""
     at_quota: tuple[str, ...] = ()
     """Clusters whose user waits for slots because of a quota. Surplus tasks are preempted even on an idle node."""
+    batch_slots: dict[str, int] = {}
+    """The granted slots for batch tasks, by user."""
 
 
 class SetLibrary(Message, frozen=True, kw_only=True, tag="set-library"):
@@ -341,4 +346,5 @@ DriverToAgent = (
     | ApplyUpgrade
     | MigrationCommand
     | ProcessCommand
+    | BatchCommand
 )

@@ -29,6 +29,12 @@ def clamp(value: float, high: int = UNLIMITED) -> int:
     return int(min(value, high)) if value > 0 else 0
 
 
+def get_task_size(slots: int, memory: int, gpus: float) -> Resources:
+    """Convert the untrusted request of one task."""
+    # GPUs are rounded down, so that three requests for a third fit on one GPU.
+    return max(1, clamp(slots)), clamp(memory), max(1, clamp(gpus * GPU_UNITS)) if gpus > 0 else 0
+
+
 def count_fitting(size: Resources, available: Sequence[int]) -> int:
     """Return how many tasks of `size` fit into `available`."""
     count = available[0] // size[0]
@@ -281,9 +287,7 @@ class Ledger:
         for demand in claim.demand[:MAX_GROUPS]:
             if not (tasks := clamp(demand.tasks, 10**9)):
                 continue
-            # GPUs are rounded down, so that three requests for a third fit on one GPU.
-            gpus = max(1, clamp(demand.gpus * GPU_UNITS)) if demand.gpus > 0 else 0
-            size = (max(1, clamp(demand.slots)), clamp(demand.memory), gpus)
+            size = get_task_size(demand.slots, demand.memory, demand.gpus)
             if demand.nodes is None:
                 eligible = cluster.allowed & self.index.unrestricted
             else:

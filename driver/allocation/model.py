@@ -11,6 +11,11 @@ Resources = tuple[int, int, int]
 """Slots, bytes of memory, and millionths of a GPU."""
 
 
+def get_batch_claim_id(user: str) -> str:
+    """Return the ID under which the allocator treats all batch jobs of a user like one cluster."""
+    return f"batch:{user}"
+
+
 @dataclass(frozen=True, slots=True)
 class NodeOffer:
     """A schedulable node."""

@@ -7,14 +7,15 @@ import contextlib
 import logging
 import math
 import time
-from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import Any, Protocol
 
 from computemesh import config
 from computemesh.driver.allocation.allocator import Assignment, ClusterClaim, NodeOffer, allocate
+from computemesh.driver.allocation.model import Resources
 from computemesh.driver.allocation.quotas import get_quotas
 from computemesh.driver.clusters.cluster import Allocation, Cluster, NodeFailure
 from computemesh.driver.clusters.service import ClusterService
@@ -51,11 +52,35 @@ RELEASED_STATES = (HarvestState.IN_USE, HarvestState.BLOCKED_BY_POLICY)
 """In these states an agent has no workers."""
 
 
-class AllocationService:
-    """Grants the slots of nodes to clusters."""
+class BatchShares(Protocol):
+    """The batch jobs of all users. `computemesh.driver.jobs.shares.JobShares` describes the members."""
 
-    def __init__(self, clusters: ClusterService) -> None:
+    grants: Mapping[str, Mapping[str, Resources]]
+
+    @property
+    def users(self) -> set[str]:
+        """The users who have unfinished jobs."""
+
+    def count_slots(self) -> dict[str, Counter[str]]:
+        """Return the slots of the running tasks, by user and node."""
+
+    def build_claims(
+        self, nodes: Sequence[Node], offers: Sequence[NodeOffer], usage: Mapping[str, float]
+    ) -> list[ClusterClaim]:
+        """Return one claim for each user."""
+
+    def apply(self, assignment: Assignment, offered: set[str], max_slots: Mapping[str, int]) -> None:
+        """Store the result of a round."""
+
+
+class AllocationService:
+    """Grants the slots of nodes to clusters and batch jobs. `count_batch_tasks` takes the name of a node."""
+
+    def __init__(
+        self, clusters: ClusterService, batch: BatchShares, count_batch_tasks: Callable[[str], Awaitable[int]]
+    ) -> None:
         context = clusters.context
+        self._batch, self._count_batch_tasks = batch, count_batch_tasks
         self._clusters, self._changed = clusters, context.changed
         self._events, self._nodes, self._connections = context.events, context.nodes, context.connections
         self._weights = scoring.ScoreWeights(**config.get_section("scores"))
@@ -66,6 +91,8 @@ class AllocationService:
         """The last message to each agent that has sent a heartbeat on its current connection. None forces a resend."""
         self._usage: dict[str, float] = {}
         """Decayed slot seconds by user."""
+        self._batch_usage: dict[str, float] = {}
+        """The part of `_usage` that batch tasks have caused."""
         self._usage_updated_at = time.monotonic()
         self._previous: Assignment | None = None
         self._at_quota: set[str] = set()
@@ -129,7 +156,8 @@ class AllocationService:
     async def get_drain_progress(self, node: str) -> dict[str, Any]:
         """Return a node's numbers of ``running`` tasks and ``unreplicated`` results, and their size in ``bytes``."""
         responses = await self._clusters.request_all("draining", node)
-        return _sum_progress(node, [response for cluster, response in responses if node in cluster.allocations])
+        own = [response for cluster, response in responses if node in cluster.allocations]
+        return _sum_progress(node, [*own, {"running": await self._count_batch_tasks(node)}])
 
     async def evacuate(self, node: str, timeout: float) -> dict[str, Any]:
         """Wait until an unschedulable node has no tasks and its results are copied to other nodes.
@@ -141,12 +169,19 @@ class AllocationService:
         """
         self._sync_schedulers(self._nodes.refresh())
         clusters = [cluster for cluster in self._get_clusters_on(node) if cluster.running]
-        responses = await asyncio.gather(*(self._evacuate_cluster(cluster, node, timeout) for cluster in clusters))
+        evacuations = (self._evacuate_cluster(cluster, node, timeout) for cluster in clusters)
+        responses = await asyncio.gather(self._wait_for_batch_tasks(node, timeout), *evacuations)
         result = _sum_progress(node, responses)
         if result["running"]:
             tasks = format_count(result["running"], "task")
             raise RequestRejectedError(f"{node} still runs {tasks} after {timeout:g} s. Try again later.", 504)
         return {**result, "empty": not result["unreplicated"]}
+
+    async def _wait_for_batch_tasks(self, node: str, timeout: float) -> dict[str, Any]:
+        deadline = time.monotonic() + timeout
+        while (running := await self._count_batch_tasks(node)) and time.monotonic() < deadline:  # noqa: ASYNC110
+            await asyncio.sleep(ROUND_INTERVAL / 5)
+        return {"running": running}
 
     async def _evacuate_cluster(self, cluster: Cluster, node: str, timeout: float) -> dict[str, Any]:
         try:
@@ -188,12 +223,14 @@ class AllocationService:
     async def run_round(self) -> None:
         """Allocate once, and send the changes to the agents and the schedulers."""
         self._update_usage()
-        if clusters := [cluster for cluster in self._clusters.list() if cluster.accepts_workers]:
+        clusters = [cluster for cluster in self._clusters.list() if cluster.accepts_workers]
+        if clusters or self._batch.users or self._batch.grants:
             nodes = [node for node in self._get_nodes() if node.name in self._sent]
             pools = {node.name: self._get_assigned_pools(node.name) for node in nodes}
             offers = await asyncio.to_thread(build_offers, nodes, pools, self._nodes.limits, self._weights)
             offered = {offer.name for offer in offers}
-            claims = [self._build_claim(cluster, offered) for cluster in clusters]
+            claims = await asyncio.to_thread(self._batch.build_claims, nodes, offers, dict(self._batch_usage))
+            claims += [self._build_claim(cluster, offered) for cluster in clusters]
             quotas = get_quotas(self._events.state)
             assignment = await asyncio.to_thread(allocate, offers, claims, quotas, dict(self._usage), self._previous)
             self._previous, self._at_quota = assignment, set()
@@ -201,6 +238,11 @@ class AllocationService:
                 for cluster in clusters:
                     if self._clusters.find(cluster.id) is cluster:
                         self._apply(cluster, assignment, offers, offered, quotas.get(cluster.user).max_slots)
+            limits = {user: quotas.get(user).max_slots for user in self._batch.users}
+            room = {
+                user: limit - self._count_held(user, offered) for user, limit in limits.items() if limit is not None
+            }
+            self._batch.apply(assignment, offered, room)
         nodes = self._get_nodes()
         with self._events.transaction():
             self._release_allocations({node.name: node for node in nodes})
@@ -212,6 +254,10 @@ class AllocationService:
         elapsed, self._usage_updated_at = now - self._usage_updated_at, now
         decay = 0.5 ** (elapsed / USAGE_HALF_LIFE)
         self._usage = {user: usage * decay for user, usage in self._usage.items() if usage > 1e-3}
+        self._batch_usage = {user: usage * decay for user, usage in self._batch_usage.items() if usage > 1e-3}
+        for user, by_node in self._batch.count_slots().items():
+            for totals in (self._usage, self._batch_usage):
+                totals[user] = totals.get(user, 0.0) + by_node.total() * elapsed
         for cluster in self._clusters.list():
             cluster.usage *= decay
             if cluster.demand.demand:
@@ -288,20 +334,18 @@ class AllocationService:
         self, cluster: Cluster, granted: Mapping[str, int], max_slots: int, offered: set[str]
     ) -> dict[str, int]:
         """Withhold added slots until the user's workers have released enough others to stay within the quota."""
-
-        def count_held(holder: Cluster, node: str) -> int:
-            allocation = holder.allocations.get(node)
-            # Tasks on a suspended or dead node must be able to restart elsewhere.
-            return max(allocation.slots, holder.get_status(node).occupied) if allocation and node in offered else 0
-
-        clusters = self._clusters.list(cluster.user)
-        room = max(0, max_slots - sum(count_held(own, node) for own in clusters for node in own.allocations))
+        batch = sum(slots for node, slots in self._batch.count_slots().get(cluster.user, {}).items() if node in offered)
+        room = max(0, max_slots - self._count_held(cluster.user, offered) - batch)
         limited = {}
         for node, slots in granted.items():
-            held = count_held(cluster, node)
+            held = _count_held(cluster, node, offered)
             limited[node] = min(slots, held + room)
             room -= max(0, limited[node] - held)
         return limited
+
+    def _count_held(self, user: str, offered: set[str]) -> int:
+        """Return the slots that the clusters of a user hold."""
+        return sum(_count_held(own, node, offered) for own in self._clusters.list(user) for node in own.allocations)
 
     def _release_allocations(self, nodes: Mapping[str, Node]) -> None:
         for cluster in self._clusters.list():
@@ -364,7 +408,10 @@ class AllocationService:
             stopped = tuple(sorted({name for name in known if self._clusters.find(name) is None}))
             granted = slots.get(node, {})
             at_quota = tuple(name for name in granted if name in limited)
-            message = SetAllocations(slots=granted, grace_period=self._grace_period, stopped=stopped, at_quota=at_quota)
+            batch = {user: grants[node][0] for user, grants in self._batch.grants.items() if node in grants}
+            message = SetAllocations(
+                slots=granted, grace_period=self._grace_period, stopped=stopped, at_quota=at_quota, batch_slots=batch
+            )
             if message != previous and self._connections.send(node, message):
                 self._sent[node] = message
 
@@ -416,6 +463,12 @@ class AllocationService:
         probe = partial(cluster.probe_worker, address)
         task = self._probes[key] = asyncio.create_task(probe_until_reachable(probe, handle_result))
         task.add_done_callback(lambda _: self._probes.pop(key) if self._probes.get(key) is task else None)
+
+
+def _count_held(cluster: Cluster, node: str, offered: set[str]) -> int:
+    allocation = cluster.allocations.get(node)
+    # Tasks on a suspended or dead node must be able to restart elsewhere.
+    return max(allocation.slots, cluster.get_status(node).occupied) if allocation and node in offered else 0
 
 
 def build_offers(

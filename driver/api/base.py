@@ -105,9 +105,12 @@ class ApiHandler(JsonHandler):
             self.auth.check_change_rate(self.peer)
         self.reserve_memory()
 
-    def reserve_memory(self) -> None:
-        """Charge the caller for this request until the handler returns. Reject it above `MAX_PENDING_SIZE`."""
-        name, sizes, size = self.peer.name, self._pending_sizes, REQUEST_SIZE + len(self.request.body)
+    def reserve_memory(self, size: int = 0) -> None:
+        """Charge the caller for this request until the handler returns. Reject it above `MAX_PENDING_SIZE`.
+
+        `size` is the number of bytes of a body that has not arrived yet.
+        """
+        name, sizes, size = self.peer.name, self._pending_sizes, size or REQUEST_SIZE + len(self.request.body)
         if sizes[name] + size > MAX_PENDING_SIZE:
             raise RequestRejectedError(f"{name} has too many requests in progress. Try again in a minute.", 429)
         if (task := asyncio.current_task()) is not None:  # Tornado runs each handler in its own task.

@@ -128,7 +128,7 @@ def serialize_events(records: Iterable[JournalRecord], peer: Peer) -> list[dict[
         serialize_event(record, peer.role)
         for record in records
         if peer.role is Role.ADMIN
-        or record.data.keys().isdisjoint(("cluster", "environment"))
+        or record.data.keys().isdisjoint(("cluster", "environment", "batch_job", "account"))
         or record.data.get("user") == peer.name
     ]
 

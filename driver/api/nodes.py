@@ -12,6 +12,7 @@ from computemesh.driver.api.base import ADMIN_ROLES, ApiHandler
 from computemesh.driver.api.events import serialize_events
 from computemesh.driver.api.operations import operation
 from computemesh.driver.api.validation import NonEmpty
+from computemesh.driver.jobs.service import JobService
 from computemesh.driver.nodes.processes import ProcessService
 from computemesh.driver.nodes.registry import add_node_details
 from computemesh.driver.nodes.service import NodeService
@@ -49,9 +50,11 @@ class NodeQueryHandler(ApiHandler):
 
     nodes: NodeService
     allocations: AllocationService
+    jobs: JobService
 
     def add_allocations(self, description: dict[str, Any]) -> dict[str, Any]:
-        """Add a node's allocations. Build messages can name private packages, so other users do not get them."""
+        """Add a node's allocations and batch tasks. Build messages can name private packages, so they are hidden."""
+        description["batch_tasks"] = to_builtins(self.jobs.describe_node(description["info"]["name"]))
         description["allocations"] = []
         for cluster, status in self.allocations.describe_node(description["info"]["name"]):
             allowed = self.peer.role is Role.ADMIN or self.peer.name == cluster.user

@@ -53,6 +53,11 @@ class NodeService:
         self.dirty = True
         """Whether a node may have changed since the last `refresh`."""
 
+    @property
+    def rule_pools(self) -> frozenset[str]:
+        """The names of the pools that a rule defines."""
+        return frozenset(rule.pool for rule in self._pool_rules)
+
     def get_enrolled(self, name: str) -> EnrolledNode:
         """Return the durable state of a node."""
         if name not in self._events.state.nodes:

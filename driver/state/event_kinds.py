@@ -26,6 +26,8 @@ DRIVER_EVENTS = frozenset({
     "worker-joined", "worker-left", "worker-unreachable",
     "task-stopped", "task-killed", "task-paused", "task-throttled", "task-resumed", "migration-requested",
     "upgrade-started", "upgrade-finished", "upgrade-declined", "upgrade-failed",
+    "job-submitted", "job-cancelled", "job-retried", "job-finished", "job-removed",
+    "credits-configured", "credits-granted",
 })
 SECURITY_EVENTS = frozenset({"certificate-rejected", "connection-rejected"})
 RETIRED_KINDS = frozenset({"operation-rejected", "pickle-rejected"})

@@ -5,10 +5,13 @@ To change a table, add a revision to ``migrations/versions`` and set `REVISION` 
 
 from __future__ import annotations
 
-from sqlalchemy import BigInteger, Column, Double, Index, Integer, MetaData, String, Table, Text
+from sqlalchemy import BigInteger, Boolean, Column, Double, Index, Integer, MetaData, String, Table, Text, desc
 
-REVISION = "0001"
+REVISION = "0002"
 """The Alembic revision that these tables correspond to."""
+
+SERIAL = BigInteger().with_variant(Integer, "sqlite")
+"""The type of a numeric primary key. SQLite orders and numbers rows only by an INTEGER, which has 64 bits there."""
 
 metadata = MetaData()
 
@@ -27,8 +30,7 @@ leader = Table(
 records = Table(
     "records",
     metadata,
-    # SQLite orders a table by its primary key only if the type is INTEGER, which has 64 bits there.
-    Column("sequence", BigInteger().with_variant(Integer, "sqlite"), primary_key=True, autoincrement=False),
+    Column("sequence", SERIAL, primary_key=True, autoincrement=False),
     Column("term", BigInteger, nullable=False),
     Column("time", Double, nullable=False),
     Column("kind", Text, nullable=False),
@@ -81,5 +83,112 @@ last_samples = Table(
     Column("node", Text, primary_key=True),
     Column("incarnation", BigInteger, nullable=False),
     Column("sequence", BigInteger, nullable=False),
+    sqlite_with_rowid=False,
+)
+
+jobs = Table(
+    "jobs",
+    metadata,
+    Column("number", SERIAL, primary_key=True),
+    Column("id", Text, nullable=False),
+    Column("user", Text, nullable=False),
+    Column("name", Text, nullable=False),
+    Column("kind", Text, nullable=False),
+    Column("description", Text, nullable=False),
+    Column("idempotency_key", Text),
+    Column("digest", Text, nullable=False),  # of the request, to recognize a different one with the same key
+    Column("created_at", Double, nullable=False),
+    Column("finished_at", Double),
+    Column("error", Text, nullable=False, server_default=""),
+    Column("pending", Integer, nullable=False),
+    Column("running", Integer, nullable=False),
+    Column("succeeded", Integer, nullable=False),
+    Column("failed", Integer, nullable=False),
+    Column("cancelled", Integer, nullable=False),
+    Column("mixed_costs", Boolean, nullable=False),
+    Column("size", BigInteger, nullable=False, server_default="0"),  # bytes of payloads, results and logs
+    Column("log_size", BigInteger, nullable=False, server_default="0"),
+    Column("spec", Text, nullable=False),  # JSON
+    Index("jobs_by_id", "id", unique=True),
+    Index("jobs_by_key", "user", "idempotency_key", unique=True),
+    Index("jobs_by_user", "user", "number"),
+    Index("jobs_by_end", "finished_at"),
+)
+
+job_tasks = Table(
+    "job_tasks",
+    metadata,
+    Column("job", Text, primary_key=True),
+    Column("position", Integer, primary_key=True, autoincrement=False),
+    Column("state", Text, nullable=False),
+    Column("cost", Double, nullable=False),
+    Column("price", BigInteger, nullable=False),
+    Column("payout", BigInteger, nullable=False),
+    Column("attempts", Integer, nullable=False, server_default="0"),
+    Column("lease", Text),
+    Column("node", Text, nullable=False, server_default=""),
+    Column("started_at", Double),
+    Column("seconds", Double),
+    Column("error", Text, nullable=False, server_default=""),
+    Column("payload", Text, nullable=False),  # This and the other columns hold JSON, or nothing.
+    Column("inputs", Text, nullable=False),
+    Column("result", Text, nullable=False, server_default=""),
+    Column("outputs", Text, nullable=False, server_default=""),
+    Index("job_tasks_by_cost", "job", "state", desc("cost"), "position"),
+)
+
+job_logs = Table(
+    "job_logs",
+    metadata,
+    Column("sequence", SERIAL, primary_key=True),
+    Column("job", Text, nullable=False),
+    Column("position", Integer, nullable=False),
+    Column("node", Text, nullable=False),
+    Column("text", Text, nullable=False),
+    Index("job_logs_by_job", "job", "sequence"),
+)
+
+job_files = Table(
+    "job_files",
+    metadata,
+    Column("job", Text, primary_key=True),
+    Column("sha256", Text, primary_key=True),
+    sqlite_with_rowid=False,
+)
+
+credit_settings = Table(
+    "credit_settings",
+    metadata,
+    Column("id", Integer, primary_key=True, autoincrement=False),
+    Column("enabled", Boolean, nullable=False),
+    Column("price", BigInteger, nullable=False),
+    Column("payout", BigInteger, nullable=False),
+)
+
+# Rows are never changed or deleted.
+credit_transfers = Table(
+    "credit_transfers",
+    metadata,
+    Column("sequence", SERIAL, primary_key=True),
+    Column("time", Double, nullable=False),
+    Column("kind", Text, nullable=False),
+    Column("source", Text, nullable=False),
+    Column("destination", Text, nullable=False),
+    Column("amount", BigInteger, nullable=False),
+    Column("job", Text, nullable=False),
+    Column("task", Integer),
+    Column("note", Text, nullable=False),
+    Index("credit_transfers_by_source", "source", "sequence"),
+    Index("credit_transfers_by_destination", "destination", "sequence"),
+)
+
+# The sums of each account's transfers.
+credit_accounts = Table(
+    "credit_accounts",
+    metadata,
+    Column("name", Text, primary_key=True),
+    Column("balance", BigInteger, nullable=False),
+    Column("spent", BigInteger, nullable=False),
+    Column("earned", BigInteger, nullable=False),
     sqlite_with_rowid=False,
 )

@@ -14,6 +14,7 @@ from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 
 import sqlalchemy as sa
+from sqlalchemy.dialects.sqlite import Insert
 from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 
 from computemesh.driver.state import schema
@@ -177,14 +178,25 @@ def upsert(
     """Insert `rows`. A row with an existing primary key replaces its values, or adds to them if `accumulate` is set."""
     if not rows:
         return
-    # SQLite and PostgreSQL have the same ON CONFLICT clause, but SQLAlchemy defines it in each dialect.
-    insert = importlib.import_module(f"sqlalchemy.dialects.{connection.dialect.name}").insert(table)
+    insert = _build_insert(connection, table)
     values = {
         column.name: column + insert.excluded[column.name] if accumulate else insert.excluded[column.name]
         for column in table.columns
         if not column.primary_key
     }
     connection.execute(insert.on_conflict_do_update(index_elements=table.primary_key.columns, set_=values), rows)
+
+
+def insert_missing(connection: sa.Connection, table: sa.Table, rows: Sequence[Mapping[str, object]]) -> None:
+    """Insert those `rows` whose primary key does not exist."""
+    if rows:
+        connection.execute(_build_insert(connection, table).on_conflict_do_nothing(), rows)
+
+
+def _build_insert(connection: sa.Connection, table: sa.Table) -> Insert:
+    # SQLite and PostgreSQL have the same ON CONFLICT clause, but SQLAlchemy defines it in each dialect.
+    insert: Insert = importlib.import_module(f"sqlalchemy.dialects.{connection.dialect.name}").insert(table)
+    return insert
 
 
 def get_cause(error: Exception) -> BaseException:

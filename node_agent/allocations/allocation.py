@@ -59,6 +59,15 @@ class Allocation:
         self._digest = self._progress = self._build_error = ""
         self._preemption: asyncio.Task[None] | None = None
 
+    @property
+    def occupied_slots(self) -> int:
+        """See `WorkerSupervisor.occupied_slots`."""
+        return self.supervisor.occupied_slots
+
+    def set_slots(self, slots: int) -> None:
+        """Limit the number of tasks that run at once. Running tasks continue."""
+        self.supervisor.set_slots(slots)
+
     def configure(self, config: ConfigureAllocation) -> None:
         """Apply new credentials and revocations, and start to install added packages."""
         self.supervisor.set_credentials(config.credentials, config.revoked_nodes)

@@ -19,7 +19,16 @@ from computemesh.node_agent.allocations.allocation import Allocation
 from computemesh.node_agent.allocations.builds import BuildRunner
 from computemesh.node_agent.allocations.library import LibraryManager
 from computemesh.node_agent.allocations.sandboxes import SandboxFactory
-from computemesh.node_agent.allocations.slots import SlotClaim, get_grace_period, get_usable_slots, select_blockers
+from computemesh.node_agent.allocations.slots import (
+    SlotClaim,
+    SlotHolder,
+    get_grace_period,
+    get_usable_slots,
+    select_blockers,
+)
+from computemesh.node_agent.batch.files import DriverTransfers
+from computemesh.node_agent.batch.job import NodeServices
+from computemesh.node_agent.batch.manager import BatchHooks, BatchManager
 from computemesh.node_agent.logs import OutputLog
 from computemesh.node_agent.resources.manager import ResourceManager
 from computemesh.node_agent.worker.supervisor import WorkerHooks, WorkerSupervisor
@@ -67,12 +76,17 @@ class AllocationManager:
         hooks: AllocationHooks,
         random: Random,
         workspaces: WorkspaceSupport,
+        batch_hooks: BatchHooks,
     ) -> None:
         self._resources, self._sandboxes, self._cuda, self._hooks = resources, sandboxes, cuda, hooks
         self._random, self._workspaces = random, workspaces
         self._builds = BuildRunner(resources, sandboxes, self._count_build_slots)
         self.builder = EnvironmentBuilder(environments, self._builds, hooks.fetch_wheel)
         self.library = LibraryManager(self.builder, resources.enabled, self, hooks.report_library)
+        transfers = DriverTransfers(batch_hooks.get_identity, resources)
+        self.batch = BatchManager(
+            NodeServices(resources, sandboxes, self.builder, transfers, cuda), batch_hooks, self.update
+        )
         self.accepts_new = True
         """Whether new allocations are created. This is false during an eviction."""
         self._active: dict[str, Allocation] = {}
@@ -98,6 +112,11 @@ class AllocationManager:
     def __len__(self) -> int:
         return len(self._tasks)
 
+    @property
+    def is_empty(self) -> bool:
+        """Whether the node has neither workers nor batch tasks."""
+        return not self._tasks and self.batch.is_empty
+
     def get(self, cluster: str) -> Allocation | None:
         """Return the allocation of a cluster, unless the driver has removed it."""
         return self._active.get(cluster)
@@ -108,8 +127,8 @@ class AllocationManager:
 
     @property
     def running_tasks(self) -> int:
-        """The number of running tasks of all clusters."""
-        return sum(allocation.supervisor.running_tasks for allocation in self)
+        """The number of running tasks of all clusters and batch jobs."""
+        return sum(allocation.supervisor.running_tasks for allocation in self) + len(self.batch.attempts)
 
     def describe(self) -> tuple[AllocationStatus, ...]:
         """Return the statuses for the next heartbeat."""
@@ -133,6 +152,7 @@ class AllocationManager:
     def set_slots(self, message: SetAllocations) -> None:
         """Apply the granted slots, and remove the allocations that are not listed."""
         self._grace_period, self._at_quota = message.grace_period, message.at_quota
+        self.batch.set_grants(message.batch_slots)
         for allocation in self:
             if allocation.cluster in message.stopped:
                 self._remove(allocation, retire=False)
@@ -145,6 +165,7 @@ class AllocationManager:
     def apply_policy(self, allowlist: TaskAllowlist, migratable: bool) -> None:
         """Stop the allocations of users that `allowlist` excludes, and set how tasks run by default."""
         self._users = allowlist.users
+        self.batch.apply_policy(allowlist)
         self._task_defaults = SetTaskDefaults(migratable=migratable, processes=allowlist.allows_executor("process"))
         for allocation in self:
             allocation.supervisor.set_task_defaults(self._task_defaults)
@@ -156,13 +177,14 @@ class AllocationManager:
         """Hand over free slots, preempt tasks that have exceeded the grace period, and report changes."""
         capacity, now = self._resources.capacity.cpu.threads, time.monotonic()
         # A cluster can have a retiring allocation and a new one, so the keys are the unique work directories.
-        allocations = {allocation.tree.sandbox.work.name: allocation for allocation in self}
+        allocations: dict[str, SlotHolder] = {allocation.tree.sandbox.work.name: allocation for allocation in self}
+        allocations |= {allocation.cluster: allocation for allocation in self.batch.allocations.values()}
         claims = {
-            key: SlotClaim(item.granted, item.supervisor.occupied_slots, item.cluster in self._at_quota)
+            key: SlotClaim(item.granted, item.occupied_slots, item.cluster in self._at_quota)
             for key, item in allocations.items()
         }
         for key, slots in get_usable_slots(capacity, claims).items():
-            allocations[key].supervisor.set_slots(slots)
+            allocations[key].set_slots(slots)
         retiring = [key for key, item in allocations.items() if item.preempting or item in self._removals]
         # Suspended tasks cannot finish, so the grace period starts again afterward.
         blockers = select_blockers(capacity, claims, retiring) if self._resources.enabled.is_set() else []
@@ -174,6 +196,7 @@ class AllocationManager:
                 if len(self._preemptions) > MAX_PREEMPTED_CLUSTERS:
                     del self._preemptions[next(iter(self._preemptions))]
                 allocations[key].preempt()
+        self._update_batch_claim()
         self._builds.update_slots()
         self.library.update()
         self._report_changes()
@@ -188,6 +211,7 @@ class AllocationManager:
         for allocation in self:
             allocation.supervisor.suspend()
         self._resources.suspend()
+        self._update_batch_claim()
         self.library.update()
 
     async def finish_suspend(self) -> None:
@@ -199,6 +223,7 @@ class AllocationManager:
         self._resources.resume()
         for allocation in self:
             allocation.supervisor.resume()
+        self._update_batch_claim()
         self.library.update()
 
     async def wait_until_drained(self) -> None:
@@ -209,6 +234,7 @@ class AllocationManager:
         """Discard all allocations. `sync` reports that to the driver before the workers are killed."""
         self._active.clear()
         self.library.interrupt()
+        await self.batch.close("The node's owner needs the machine.")
         await sync()
         for allocation in self:
             self._remove(allocation, retire=False)
@@ -217,6 +243,7 @@ class AllocationManager:
     async def stop(self) -> None:
         """Give the running tasks a short time to finish, and then stop all workers and builds."""
         self.accepts_new = False
+        await self.batch.close("The node left the mesh.")
         await asyncio.gather(*(allocation.supervisor.stop(copy_results=False) for allocation in self))
         await asyncio.gather(*self._tasks.values(), return_exceptions=True)
 
@@ -225,13 +252,18 @@ class AllocationManager:
         for task in self._tasks.values():
             task.cancel()
         await asyncio.gather(*self._tasks.values(), return_exceptions=True)
+        await self.batch.close("The node left the mesh.")
         await self.builder.close()
+
+    def _update_batch_claim(self) -> None:
+        self.batch.update_claim(self.accepts_new and self._resources.enabled.is_set())
 
     def _is_allowed(self, user: str) -> bool:
         return self._users is None or user in self._users
 
     def _count_build_slots(self, user: str) -> int:
-        return self._resources.capacity.cpu.threads - sum(item.granted for item in self if item.user != user)
+        holders: list[SlotHolder] = [*self, *self.batch.allocations.values()]
+        return self._resources.capacity.cpu.threads - sum(item.granted for item in holders if item.user != user)
 
     def _create(self, message: ConfigureAllocation) -> None:
         tree = self._resources.add_tree(message.user, self._sandboxes.create(message.user))

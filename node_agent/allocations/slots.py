@@ -4,8 +4,28 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
+from typing import Protocol
 
 MAX_DOUBLINGS = 16
+
+
+class SlotHolder(Protocol):
+    """A cluster's allocation, or a user's allocation for batch tasks."""
+
+    user: str
+    cluster: str
+    granted: int
+    preempting: bool
+
+    @property
+    def occupied_slots(self) -> int:
+        """See `SlotClaim.occupied`."""
+
+    def set_slots(self, slots: int) -> None:
+        """Limit the slots for new tasks. Running tasks continue."""
+
+    def preempt(self) -> None:
+        """Free the occupied slots that exceed `granted`."""
 
 
 @dataclass(frozen=True, slots=True)

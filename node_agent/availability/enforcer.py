@@ -14,6 +14,7 @@ from dataclasses import replace
 from computemesh.models.node import HarvestState, NodeInfo, Sample
 from computemesh.node_agent.allocations.manager import AllocationManager
 from computemesh.node_agent.availability.controller import REMOTE_UID, AvailabilityController
+from computemesh.node_agent.batch.manager import describe_support
 from computemesh.node_agent.connection.session import DriverSession
 from computemesh.node_agent.monitor.activity import ActivityMonitor
 from computemesh.node_agent.monitor.inventory import list_interfaces, make_wake_on_lan_info
@@ -55,7 +56,7 @@ class PolicyEnforcer:
 
     @property
     def _evicted(self) -> bool:
-        return not self._allocations and not self._evicting
+        return self._allocations.is_empty and not self._evicting
 
     def update(self, sample: Sample | None = None) -> None:
         """Evaluate and apply the policy for `sample`, or for the previous sample."""
@@ -96,7 +97,7 @@ class PolicyEnforcer:
                 self._allocations.resume()
             elif self.state is HarvestState.SUSPENDED:
                 await self._allocations.finish_suspend()
-            elif self.state is HarvestState.EVICTING and self._allocations:
+            elif self.state is HarvestState.EVICTING and not self._allocations.is_empty:
                 self._evicting = True
                 await self._evict()
                 self._evicting = False
@@ -122,7 +123,8 @@ class PolicyEnforcer:
 
     def _advertise(self, info: NodeInfo) -> None:
         wake_on_lan = make_wake_on_lan_info(self._controller.policy, self._controller.paused, self._interfaces)
-        self._session.connection.update_info(replace(info, wake_on_lan=wake_on_lan))
+        batch = describe_support(self._controller.policy)
+        self._session.connection.update_info(replace(info, wake_on_lan=wake_on_lan, batch=batch))
 
     async def _evict(self) -> None:
         while self._allocations.running_tasks and self._in_grace_period():  # noqa: ASYNC110 - the period can shrink

@@ -7,6 +7,7 @@ Except for ``join``, they act locally and work while the driver is unreachable. 
 from __future__ import annotations
 
 import json
+from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -122,6 +123,8 @@ def status(as_json: bool, home: Path | None) -> None:
     for allocation in reply.get("allocations", ()):
         usage = f"{format_count(allocation['slots'], 'slot')}, {format_count(allocation['running'], 'task')}"
         click.echo(f"  {allocation['user']} (cluster {allocation['cluster']}): {allocation['state']}, {usage}")
+    for (user, job), count in Counter((task["user"], task["job"]) for task in reply.get("batch_tasks", ())).items():
+        click.echo(f"  {user} ({job}): {format_count(count, 'batch task')}")
     if reply["policy_error"]:
         click.secho(f"The policy file is invalid. Using the last valid policy. {reply['policy_error']}", fg="yellow")
     if reply.get("migration_policy_unmet"):
@@ -297,11 +300,14 @@ def _load_settings(home: Path | None) -> tuple[dict[str, Sequence[str]], Path, s
     return reply["settings"], Path(reply["policy_file"]), reply["policy_error"]
 
 
-def _update_policy(home: Path | None, field: str, value: object) -> None:
+def _write_policy(file: Path, field: str, value: object) -> None:
     from computemesh.policy.parser import read_policy_file, update_field, write_policy_file
 
-    file = _policy_path(home)
     write_policy_file(file, update_field(read_policy_file(file), field, value))
+
+
+def _update_policy(home: Path | None, field: str, value: object) -> None:
+    _write_policy(file := _policy_path(home), field, value)
     try:
         settings = _call_agent(home, "policy")["settings"]
     except AgentNotRunningError:
@@ -353,6 +359,12 @@ def _update_policy(home: Path | None, field: str, value: object) -> None:
 )
 @click.option("--cpu", default="", metavar="PERCENT", help="CPU to share, such as 50%.  [default: 100%]")
 @click.option("--memory", default="", metavar="SIZE", help="Memory to share, such as 8GB or 50%.  [default: 75%]")
+@click.option(
+    "--timeout",
+    default="",
+    metavar="DURATION",
+    help="Kill a batch task after this run time, such as 4h. Sets the policy field batch-timeout.  [default: any]",
+)
 @click.option("--site", default="", help="Location of this machine, such as london/floor2.")
 @click.option("--pool", "pools", multiple=True, help="Add this node to a pool. Can be repeated.")
 @click.option("--install-service", is_flag=True, help="Run the agent as a background service and return.")
@@ -371,6 +383,7 @@ def join(
     threads: int | None,
     cpu: str,
     memory: str,
+    timeout: str,
     site: str,
     pools: tuple[str, ...],
     install_service: bool,
@@ -384,7 +397,7 @@ def join(
     address, or discovers the driver on the local network. The agent runs until you press Ctrl-C or run `mesh leave`.
 
     The first join requires --token and --ca. An administrator gets the full command from `mesh token create`. After
-    that, `mesh join` alone is enough: --cpu, --threads, --memory, --site, --pool, --dedicated and
+    that, `mesh join` alone is enough: --cpu, --threads, --memory, --timeout, --site, --pool, --dedicated and
     --allow-unsandboxed are remembered.
     """
     from computemesh import config
@@ -409,6 +422,8 @@ def join(
         self_test,
         allow_unsandboxed,
     )
+    if timeout:
+        _write_policy(home_directory(home) / "policy.toml", "batch-timeout", timeout)
     if install_service:
         node = join_as_service(options, home)
         click.echo(f"{node} has joined the mesh. The agent runs in the background. Check it with `mesh status`.")

@@ -1,0 +1,370 @@
+"""Batch jobs: lists of independent tasks that the driver stores and that agents claim.
+
+All tasks of a job run the same command. Each task has a *payload*, a JSON object that the command reads from stdin.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from enum import StrEnum
+from pathlib import PurePosixPath
+
+import msgspec
+
+from computemesh.exceptions import InvalidJobError
+from computemesh.models.environment import EnvironmentSpec
+from computemesh.models.requirements import NO_REQUIREMENT, Requirement, parse_requirement
+from computemesh.utils.formatting import format_size
+
+MAX_TASKS = 200_000
+MAX_REQUEST_SIZE = 64 * 10**6
+MAX_PAYLOAD_SIZE = MAX_RESULT_SIZE = 10**6
+"""Bytes of JSON text."""
+MAX_LOG_HEAD, MAX_LOG_TAIL = 10**6, 64_000
+"""Bytes that are kept from the start and from the end of an attempt's output."""
+MAX_ERROR_LENGTH = 4000
+MAX_FILES = 2000
+"""Number of input files of a job, and of input or output files of a task."""
+MAX_RETRIES = 100
+MAX_TIMEOUT = 366 * 86400.0
+MAX_COST = 1e12
+MAX_TEXT_SIZE = 100_000
+"""Bytes of a command, an argument or a variable. Linux passes no string above 128 KiB to a program."""
+MAX_PATH_SIZE = 1000
+JOB_ID = re.compile(r"job-[0-9a-f]{10}")
+_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}")
+_VARIABLE = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
+_DIGEST = re.compile(r"[0-9a-f]{64}")
+
+
+class ExecutorKind(StrEnum):
+    """How a node interprets `JobSpec.command`."""
+
+    SCRIPT = "script"  # The path of a Python script among the job's inputs.
+    SHELL = "shell"  # A command line for ``sh -c``.
+
+
+class TaskState(StrEnum):
+    """The state of a task, or of a whole job."""
+
+    PENDING = "pending"
+    RUNNING = "running"
+    SUCCEEDED = "succeeded"
+    FAILED = "failed"
+    CANCELLED = "cancelled"
+
+    @property
+    def finished(self) -> bool:
+        """Whether only a retry can change the state."""
+        return self not in (TaskState.PENDING, TaskState.RUNNING)
+
+
+@dataclass(frozen=True, slots=True)
+class JobFile:
+    """An input or output file. The driver stores its content under `sha256`."""
+
+    path: str
+    """Relative to the task's working directory, with forward slashes."""
+    sha256: str
+    size: int
+
+
+class JobSpec(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The settings that all tasks of a job share. Only the job's user and the nodes that run it can read them."""
+
+    executor: ExecutorKind
+    command: str
+    arguments: tuple[str, ...] = ()
+    environment: EnvironmentSpec | None = None
+    """None uses the programs and the Python of the node."""
+    variables: dict[str, str] = {}
+    requirement: Requirement = NO_REQUIREMENT
+    timeout: float = 0.0
+    """Seconds for which an attempt may run, excluding suspensions. 0 means no limit."""
+    cpu_timeout: float = 0.0
+    """CPU seconds that all processes of an attempt may use together. 0 means no limit."""
+    retries: int = 2
+    """Attempts after the first failed one."""
+    inputs: tuple[JobFile, ...] = ()
+    outputs: tuple[str, ...] = ()
+    """Glob patterns of the files to keep. Each must match a file if the command succeeds."""
+
+    @property
+    def slots(self) -> int:
+        """The slots that each task occupies."""
+        return max(1, math.ceil(self.requirement.cpu))
+
+
+class TaskSpec(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True, gc=False):
+    """One task of a `JobRequest`."""
+
+    payload: msgspec.Raw
+    """A JSON object. Its optional field ``cost`` is the task's run time relative to the job's other tasks."""
+    inputs: tuple[JobFile, ...] = ()
+    """Files in addition to `JobSpec.inputs`."""
+
+
+class JobRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The body of ``POST /v1/jobs``."""
+
+    spec: JobSpec
+    tasks: list[TaskSpec]
+    name: str = ""
+    description: str = ""
+    """Shown in listings, also to administrators."""
+    idempotency_key: str = ""
+    """A repeated request with the same key returns the existing job."""
+
+    def iterate_inputs(self) -> Iterator[JobFile]:
+        """Yield the input files of the job and of all tasks."""
+        yield from self.spec.inputs
+        for task in self.tasks:
+            yield from task.inputs
+
+
+@dataclass(frozen=True, slots=True)
+class TaskCounts:
+    """The number of a job's tasks in each state."""
+
+    pending: int = 0
+    running: int = 0
+    succeeded: int = 0
+    failed: int = 0
+    cancelled: int = 0
+
+    @property
+    def finished(self) -> int:
+        """The number of tasks that are neither pending nor running."""
+        return self.succeeded + self.failed + self.cancelled
+
+    @property
+    def total(self) -> int:
+        """The number of all tasks."""
+        return self.pending + self.running + self.finished
+
+    @property
+    def state(self) -> TaskState:
+        """The state of the job."""
+        if self.pending or self.running:
+            return TaskState.PENDING if self.pending == self.total else TaskState.RUNNING
+        if self.cancelled:
+            return TaskState.CANCELLED
+        return TaskState.FAILED if self.failed else TaskState.SUCCEEDED
+
+
+@dataclass(frozen=True, slots=True)
+class JobInfo:
+    """The response of ``GET /v1/jobs/ID``. Times are seconds since the epoch."""
+
+    id: str
+    user: str
+    name: str
+    kind: str
+    description: str
+    state: TaskState
+    counts: TaskCounts
+    created_at: float
+    finished_at: float | None = None
+    expires_at: float | None = None
+    """When the job, its results and its logs are deleted."""
+    error: str = ""
+    """Why the driver ended the whole job."""
+    waiting_reason: str = ""
+    """Why pending tasks do not run."""
+
+
+@dataclass(frozen=True, slots=True)
+class TaskInfo:
+    """One entry of ``GET /v1/jobs/ID/tasks``."""
+
+    index: int
+    state: TaskState
+    payload_json: str
+    result_json: str = ""
+    """The result of a succeeded task. As in Python's `json` module, it can contain ``NaN`` and ``Infinity``."""
+    error: str = ""
+    """Why the latest attempt failed. Empty after a success."""
+    attempts: int = 0
+    """The attempts that have succeeded or failed. Interrupted attempts do not count."""
+    node: str = ""
+    started_at: float | None = None
+    seconds: float | None = None
+    """The run time of the latest finished attempt, excluding suspensions."""
+    outputs: tuple[JobFile, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class RunningTask:
+    """A task in the description of a node, which all users can read."""
+
+    user: str
+    job: str
+    index: int
+    executor: ExecutorKind
+    started_at: float
+
+
+@dataclass(frozen=True, slots=True)
+class LogEntry:
+    """A part of a task's stdout and stderr, or a notice from the driver."""
+
+    sequence: int
+    """Increases within a job."""
+    task: int
+    node: str
+    text: str
+
+
+@dataclass(frozen=True, slots=True)
+class CancelSummary:
+    """The number of tasks in each state just before a job was cancelled."""
+
+    pending: int
+    running: int
+    finished: int
+
+
+@dataclass(frozen=True, slots=True)
+class MissingFiles:
+    """The digests that a user must upload before the driver accepts a job."""
+
+    files: tuple[str, ...] = ()
+    wheels: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Submission:
+    """The response of ``POST /v1/jobs``. `job` is None if the request is valid, but needs uploads."""
+
+    job: JobInfo | None
+    created: bool = False
+    """False if the idempotency key matched an existing job."""
+    missing: MissingFiles = field(default_factory=MissingFiles)
+
+
+class _Cost(msgspec.Struct, gc=False):
+    cost: msgspec.Raw = msgspec.Raw(b"1")
+
+
+_decode_cost = msgspec.json.Decoder(_Cost).decode
+
+
+def get_costs(tasks: Sequence[TaskSpec]) -> list[float]:
+    """Return the cost of each task. Raise `InvalidJobError`, with the payload's index, for an invalid payload.
+
+    Examples
+    --------
+    >>> get_costs([TaskSpec(msgspec.Raw(b'{"cost": 4}')), TaskSpec(msgspec.Raw(b"{}"))])
+    [4.0, 1.0]
+    """
+    return [_get_cost(index, bytes(task.payload)) for index, task in enumerate(tasks)]
+
+
+def _get_cost(index: int, payload: bytes) -> float:
+    if len(payload) > MAX_PAYLOAD_SIZE:
+        sizes = f"{format_size(len(payload))}, but the limit is {format_size(MAX_PAYLOAD_SIZE)}"
+        raise InvalidJobError(f"Payload {index} has {sizes}. Pass large data as an input file.")
+    try:
+        text = bytes(_decode_cost(payload.decode()).cost).decode()
+    except (msgspec.DecodeError, UnicodeError, RecursionError):
+        shown = payload[:80].decode(errors="replace")
+        raise InvalidJobError(f'Payload {index} is not a JSON object: {shown}. Use the form {{"x": 1}}.') from None
+    cost = float(text) if text[0].isdigit() else 0.0
+    if not 0 < cost <= MAX_COST:
+        raise InvalidJobError(f"Payload {index} has the cost {text:.80}. Use a positive number up to {MAX_COST:g}.")
+    return cost
+
+
+def is_json(text: str) -> bool:
+    """Return whether Python's `json` module can decode `text`."""
+    try:
+        json.loads(text)
+    except (ValueError, RecursionError):
+        return False
+    return True
+
+
+def validate_request(request: JobRequest) -> list[float]:
+    """Check all of a request except its environment, and return the tasks' costs.
+
+    Raises
+    ------
+    InvalidJobError, InvalidRequirementError
+        If a value is invalid.
+    """
+    name = request.name
+    if name and (not _NAME.fullmatch(name) or name.isdigit() or JOB_ID.fullmatch(name)):
+        raise InvalidJobError(
+            f"Invalid job name {name!r:.100}. Use up to 64 letters, digits, dots, underscores and hyphens, "
+            "but not a number or a job ID."
+        )
+    for label, text in (("description", request.description), ("idempotency key", request.idempotency_key)):
+        if len(text) > 200 or not text.isprintable():
+            raise InvalidJobError(f"Invalid {label} {text!r:.100}. Use at most 200 printable characters.")
+    if not 0 < len(request.tasks) <= MAX_TASKS:
+        raise InvalidJobError(f"The job has {len(request.tasks):,} payloads. Submit from 1 to {MAX_TASKS:,}.")
+    _validate_spec(request.spec)
+    shared = {file.path for file in request.spec.inputs}
+    parents = _list_parents(shared)
+    for index, task in enumerate(request.tasks):
+        if task.inputs:
+            validate_files(task.inputs, f"Task {index}")
+            paths = {file.path for file in task.inputs}
+            if clash := (paths & shared) or (paths & parents) or (_list_parents(paths) & shared):
+                raise InvalidJobError(f"Task {index} and the job both have the input {min(clash)}. Remove one.")
+    return get_costs(request.tasks)
+
+
+def _validate_spec(spec: JobSpec) -> None:
+    if not spec.command.strip():
+        raise InvalidJobError("The job's command is empty. Pass a script or a command.")
+    for name in spec.variables:
+        if not _VARIABLE.fullmatch(name):
+            raise InvalidJobError(f"Invalid variable name {name!r:.100}. Use letters, digits and underscores.")
+    texts = (spec.command, *spec.arguments, *(f"{name}={value}" for name, value in spec.variables.items()))
+    if any("\0" in text for text in texts) or sum(len(text.encode()) + 8 for text in texts) > MAX_TEXT_SIZE:
+        raise InvalidJobError(
+            f"The command, arguments and variables must have no NUL character and at most {format_size(MAX_TEXT_SIZE)} "
+            "together. Pass large data as an input file."
+        )
+    parse_requirement(spec.requirement.to_spec())
+    for label, seconds in (("timeout", spec.timeout), ("CPU timeout", spec.cpu_timeout)):
+        if not 0 <= seconds <= MAX_TIMEOUT:
+            raise InvalidJobError(f"Invalid {label} of {seconds:g} s. Use a positive duration of at most a year.")
+    if not 0 <= spec.retries <= MAX_RETRIES:
+        raise InvalidJobError(f"Invalid number of retries {spec.retries}. Use 0 to {MAX_RETRIES}.")
+    validate_files(spec.inputs, "The job")
+    if spec.executor is ExecutorKind.SCRIPT and all(file.path != spec.command for file in spec.inputs):
+        raise InvalidJobError(f"The script {spec.command!r:.200} is not among the job's inputs. Add it.")
+    if len(spec.outputs) > 100:
+        raise InvalidJobError(f"The job has {len(spec.outputs)} output patterns. Use at most 100, with wildcards.")
+    for pattern in spec.outputs:
+        _validate_path(pattern, "output pattern")
+
+
+def validate_files(files: Sequence[JobFile], owner: str) -> None:
+    """Check that all files can be created below one directory. `owner` is the subject of the `InvalidJobError`."""
+    if len(files) > MAX_FILES:
+        raise InvalidJobError(f"{owner} has {len(files):,} files, but the limit is {MAX_FILES:,}. Use an archive.")
+    for file in files:
+        _validate_path(file.path, "path")
+        if not _DIGEST.fullmatch(file.sha256) or not 0 <= file.size < 2**50:
+            raise InvalidJobError(f"The file {file.path} has an invalid digest or size. Use SHA-256 in hexadecimal.")
+    paths = {file.path for file in files}
+    if len(paths) < len(files) or paths & _list_parents(paths):
+        raise InvalidJobError(f"{owner} uses one path for two files, or for a file and a directory. Rename one.")
+
+
+def _validate_path(path: str, label: str) -> None:
+    # Backslashes and drive letters would leave the directory on Windows.
+    unsafe = not path.isprintable() or "\\" in path or path[1:2] == ":" or len(path.encode()) > MAX_PATH_SIZE
+    if unsafe or any(part in ("", ".", "..") for part in path.split("/")):
+        raise InvalidJobError(f"Invalid {label} {path!r:.200}. Use a relative path with forward slashes and no '..'.")
+
+
+def _list_parents(paths: Iterable[str]) -> set[str]:
+    return {str(parent) for path in paths for parent in PurePosixPath(path).parents}

@@ -1,0 +1,84 @@
+"""Messages about batch tasks, between an agent and the driver.
+
+A *lease* is a node's exclusive right to run one attempt of a task. Heartbeats renew it. The driver accepts logs, files
+and a result only from the holder of a task's current lease.
+
+Text from tasks has the type `bytes`, which JSON encodes as Base64. The limit on the number of values in a message
+would otherwise count the text's commas.
+"""
+
+from __future__ import annotations
+
+from enum import StrEnum
+
+from computemesh.models.batch import JobFile
+from computemesh.protocol.base import Message
+
+NO_LEASE_STATUS = 409
+"""The HTTP status with which the driver refuses a node that holds no lease of a job."""
+
+
+class Outcome(StrEnum):
+    """How an attempt ended."""
+
+    SUCCEEDED = "succeeded"
+    FAILED = "failed"  # Uses one of the task's attempts.
+    OWNER_TIMEOUT = "owner-timeout"  # Like FAILED. The limit of the node's owner was lower than the job's.
+    INTERRUPTED = "interrupted"  # The task was preempted or evicted, or its lease expired. It is requeued.
+    REJECTED = "rejected"  # The node cannot run this job. The task is requeued for other nodes.
+
+
+class ClaimTasks(Message, frozen=True, kw_only=True, tag="claim-tasks"):
+    """Ask for tasks. The request stays in effect until the next one, or until the connection closes.
+
+    The first request on a connection also ends the node's leases that are missing from `leases`.
+    """
+
+    slots: dict[str, int]
+    """By user, the slots that all of the node's leases may occupy."""
+    leases: tuple[str, ...] = ()
+
+
+class TaskOutput(Message, frozen=True, kw_only=True, tag="task-output"):
+    """New output of a running task, in UTF-8."""
+
+    lease: str
+    log: bytes
+
+
+class TaskFinished(Message, frozen=True, kw_only=True, tag="task-finished"):
+    """The end of an attempt. The agent repeats this on each new connection until it gets `EndLeases`."""
+
+    lease: str
+    outcome: Outcome
+    result: bytes = b""
+    """JSON text."""
+    error: bytes = b""
+    log: bytes = b""
+    """The output since the last `TaskOutput`."""
+    seconds: float = 0.0
+    outputs: tuple[JobFile, ...] = ()
+
+
+class StartTask(Message, frozen=True, kw_only=True, tag="start-task"):
+    """Grant a lease. The agent gets the job's `JobSpec` and files from ``/v1/jobs/JOB``."""
+
+    lease: str
+    job: str
+    user: str
+    index: int
+    attempt: int
+    """Counts from 1."""
+    slots: int
+    payload: str
+    inputs: tuple[JobFile, ...] = ()
+
+
+class EndLeases(Message, frozen=True, kw_only=True, tag="end-leases"):
+    """These leases have ended. The agent kills their tasks, and discards their results."""
+
+    leases: tuple[str, ...]
+
+
+BatchReport = ClaimTasks | TaskOutput | TaskFinished
+BatchCommand = StartTask | EndLeases

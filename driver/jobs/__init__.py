@@ -1,0 +1,1 @@
+"""Batch jobs: the durable queue, its dispatcher and the credits ledger."""

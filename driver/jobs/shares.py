@@ -1,0 +1,172 @@
+"""Represents each user's batch jobs to the allocator, and holds the allocator's grants."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter, defaultdict
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+
+from computemesh.driver.allocation.ledger import MAX_GROUPS
+from computemesh.driver.allocation.model import Assignment, ClusterClaim, NodeOffer, Resources, get_batch_claim_id
+from computemesh.driver.jobs import placement
+from computemesh.driver.jobs.model import ActiveJob
+from computemesh.driver.jobs.queue import JobQueue
+from computemesh.models.clusters import ClusterOptions
+from computemesh.models.node import Health, Node
+from computemesh.placement.filters import EligibilityLimits, unschedulable_reasons
+
+EXCLUSION_TIMEOUT = 300.0
+"""Seconds before a node that could not run a job is tried again."""
+MAX_REJECTIONS = 3
+"""After this many nodes have rejected a job, it no longer waits for the nodes that their owners are using."""
+
+
+@dataclass(frozen=True, slots=True)
+class Exclusion:
+    """Why a node gets no tasks of a job, and since when in monotonic time."""
+
+    reason: str
+    time: float
+
+
+class JobShares:
+    """The demand and the grants of batch jobs. Updates replace the attributes, so other threads can read them."""
+
+    def __init__(self, queue: JobQueue, on_round: Callable[[], None]) -> None:
+        self._queue, self._on_round = queue, on_round
+        self.grants: Mapping[str, Mapping[str, Resources]] = {}
+        self.max_slots: Mapping[str, int] = {}
+        self.eligible: Mapping[str, frozenset[str]] = {}
+        """See `ClaimLimits` for these three attributes."""
+        self.exclusions: Mapping[str, Mapping[str, Exclusion]] = {}
+        """By job and node."""
+
+    @property
+    def users(self) -> set[str]:
+        """The users who have unfinished jobs."""
+        return {job.user for job in self._queue.state.jobs.values()}
+
+    def count_slots(self) -> dict[str, Counter[str]]:
+        """Return the slots of the running tasks, by user and node."""
+        state, slots = self._queue.state, defaultdict[str, Counter[str]](Counter)
+        for lease in state.leases.values():
+            job = state.jobs[lease.job]
+            slots[job.user][lease.node] += job.spec.slots
+        return dict(slots)
+
+    def exclude(self, job: str, node: str, reason: str) -> None:
+        """Give a node no tasks of a job for `EXCLUSION_TIMEOUT` seconds."""
+        nodes = {**self.exclusions.get(job, {}), node: Exclusion(reason, time.monotonic())}
+        self.exclusions = {**self.exclusions, job: nodes}
+
+    def clear_exclusions(self, job: str) -> None:
+        """Let all nodes try a job again."""
+        self.exclusions = {**self.exclusions, job: {}}
+
+    def expire_exclusions(self) -> None:
+        """Forget the exclusions that have timed out, and those of finished jobs."""
+        cutoff, active = time.monotonic() - EXCLUSION_TIMEOUT, self._queue.state.jobs
+        self.exclusions = {
+            job: {node: exclusion for node, exclusion in nodes.items() if exclusion.time > cutoff}
+            for job, nodes in self.exclusions.items()
+            if job in active and nodes
+        }
+
+    def get_eligible(self) -> Mapping[str, frozenset[str]]:
+        """Return `eligible` without the nodes that were excluded since the last round."""
+        eligible = self.eligible
+        changed = {job: eligible[job].difference(nodes) for job, nodes in self.exclusions.items() if job in eligible}
+        return {**eligible, **changed} if changed else eligible
+
+    def build_claims(
+        self, nodes: Sequence[Node], offers: Sequence[NodeOffer], usage: Mapping[str, float]
+    ) -> list[ClusterClaim]:
+        """Return one claim for each user, and update `eligible`. This can run in a thread."""
+        state, slots = self._queue.state, {offer.name: offer.slots for offer in offers}
+        offered = [node for node in nodes if node.name in slots]
+        running = Counter(lease.job for lease in state.leases.values() if lease.node in slots)
+        jobs: defaultdict[str, list[ActiveJob]] = defaultdict(list)
+        for job in state.jobs.values():
+            jobs[job.user].append(job)
+        claims, eligible, busy = [], dict[str, frozenset[str]](), self.count_slots()
+        for user, own in jobs.items():
+            eligible |= _find_eligible(own, offered)
+            wanted = [
+                (
+                    job.spec,
+                    job.counts.pending + running[job.id],
+                    eligible[job.id].difference(self.exclusions.get(job.id, ())),
+                )
+                for job in own
+            ]
+            held = {node: granted[0] for node, granted in self.grants.get(user, {}).items() if node in slots}
+            demand = placement.build_demand(wanted, slots)
+            claim_id, options = get_batch_claim_id(user), ClusterOptions()
+            claims.append(
+                ClusterClaim(claim_id, user, options, demand, 0, held, busy.get(user, {}), usage=usage.get(user, 0.0))
+            )
+        self.eligible = eligible
+        return claims
+
+    def apply(self, assignment: Assignment, offered: set[str], max_slots: Mapping[str, int]) -> None:
+        """Store the result of a round. A suspended node keeps its grants while it has tasks."""
+        grants, busy = {}, self.count_slots()
+        for user in self.users:
+            previous, claim = self.grants.get(user, {}), get_batch_claim_id(user)
+            own = {node: previous[node] for node in busy.get(user, ()) if node in previous and node not in offered}
+            sizes = assignment.tasks.get(claim, {})
+            for node, slots in assignment.slots.get(claim, {}).items():
+                if slots:
+                    memory, gpus = (sum(size[i] * sizes[size].get(node, 0) for size in sizes) for i in (1, 2))
+                    own[node] = (slots, memory, gpus)
+            grants[user] = own
+        self.grants, self.max_slots = grants, max_slots
+        self._on_round()
+
+    def explain_failure(self, job: ActiveJob, nodes: Sequence[Node], limits: EligibilityLimits) -> str:
+        """Return an error if nodes have rejected a job that has never worked, and it should wait for no other node."""
+        rejections = self.exclusions.get(job.id)
+        if not rejections or job.counts.running or job.counts.succeeded:
+            return ""
+        for node in nodes:
+            untried = node.name not in rejections and not placement.explain_exclusion(job.spec, job.user, node)
+            awaited = len(rejections) < MAX_REJECTIONS and node.health is not Health.DEAD
+            if untried and (awaited or not unschedulable_reasons(node, limits)):
+                return ""
+        name, exclusion = next(iter(rejections.items()))
+        return f"No node could run the job. On {name}: {exclusion.reason}"
+
+    def explain_waiting(self, job: ActiveJob, nodes: Sequence[Node], limits: EligibilityLimits) -> str:
+        """Return why a job with pending tasks has no running task."""
+        if not nodes:
+            return "The mesh has no nodes. Add one with `mesh join`."
+        excluded = {name: f"failed ({item.reason:.200})" for name, item in self.exclusions.get(job.id, {}).items()}
+        reasons = {
+            node.name: excluded.get(node.name)
+            or placement.explain_exclusion(job.spec, job.user, node)
+            or next(iter(unschedulable_reasons(node, limits)), "")
+            for node in nodes
+        }
+        if all(reasons.values()):
+            return f"No node can run the job now: {placement.summarize_reasons(reasons)}."
+        for other in self._queue.state.jobs.values():
+            if other.user == job.user and other.number < job.number and other.counts.running:
+                return f"Your older job {other.id} runs first."
+        if self.max_slots.get(job.user, job.spec.slots) < job.spec.slots:
+            return "Your clusters occupy your quota. See `mesh quota`."
+        return "The job is waiting for free slots."
+
+
+def _find_eligible(jobs: Sequence[ActiveJob], nodes: Sequence[Node]) -> dict[str, frozenset[str]]:
+    """Return the nodes for each job of one user. Jobs beyond `MAX_GROUPS` kinds wait for the older ones."""
+    by_key: dict[object, frozenset[str]] = {}
+    eligible = {}
+    for job in jobs:
+        key = placement.get_placement_key(job.spec)
+        if key not in by_key and len(by_key) < MAX_GROUPS:
+            by_key[key] = frozenset(
+                node.name for node in nodes if not placement.explain_exclusion(job.spec, job.user, node)
+            )
+        eligible[job.id] = by_key.get(key, frozenset())
+    return eligible

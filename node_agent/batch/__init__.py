@@ -1,0 +1,1 @@
+"""Runs the batch tasks that the agent claims from the driver."""

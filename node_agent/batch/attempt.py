@@ -1,0 +1,229 @@
+"""Runs one attempt of a batch task, and enforces its time limits."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import signal
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Protocol
+
+from computemesh.exceptions import ComputeMeshError, InvalidJobError, RequestRejectedError
+from computemesh.models import batch
+from computemesh.models.batch import JobFile, JobSpec
+from computemesh.node_agent.batch.executors import EXECUTORS, TaskFailedError
+from computemesh.node_agent.batch.job import JobEnvironment, LocalJob
+from computemesh.node_agent.batch.messages import WORK_DIRECTORY, Exited, RunTask
+from computemesh.node_agent.batch.supervisor import RunnerSupervisor
+from computemesh.node_agent.resources.manager import THREAD_VARIABLES
+from computemesh.protocol.base import Message
+from computemesh.protocol.batch import NO_LEASE_STATUS, Outcome, StartTask, TaskFinished, TaskOutput
+from computemesh.utils.formatting import format_size
+
+logger = logging.getLogger(__name__)
+
+CHECK_INTERVAL = 0.25
+"""Seconds between checks of the time limits, and between messages with new output."""
+MAX_LOG_SIZE = batch.MAX_LOG_HEAD + batch.MAX_LOG_TAIL + 200_000
+"""The runner truncates the output to less than this, unless a task has tampered with it."""
+QUOTED_LINES, QUOTED_SIZE = 10, 2000
+"""Limits for the end of the output that an error message quotes."""
+
+
+class OwnerTimeoutError(TaskFailedError):
+    """A task has reached the time limit of the node's owner."""
+
+
+class AttemptHost(Protocol):
+    """The node's current settings, and its connection."""
+
+    @property
+    def timeout(self) -> float | None:
+        """The owner's time limit in seconds."""
+
+    def send(self, message: Message) -> bool:
+        """Send a message to the driver. Return False if there is no connection."""
+
+    def check_job(self, user: str, spec: JobSpec) -> None:
+        """Raise a `ComputeMeshError` if the owner does not allow a job."""
+
+    def assign_devices(self, lease: str, spec: JobSpec) -> dict[str, str]:
+        """Return the environment variables that select a task's devices."""
+
+
+class Attempt:
+    """One lease. Cancelling `run` kills the task."""
+
+    def __init__(self, task: StartTask, job: LocalJob, host: AttemptHost) -> None:
+        self.task, self.job, self._host = task, job, host
+        self.pid: int | None = None
+        """The root of the task's process tree, once it runs."""
+        self._seconds = 0.0
+        self._outputs: list[JobFile] = []
+        self._unsent, self._tail = bytearray(), ""
+        self._log_size = 0
+
+    async def run(self) -> TaskFinished:
+        """Run the task, and return the report for the driver."""
+        try:
+            return self.build_report(Outcome.SUCCEEDED, result=await self._run())
+        except TaskFailedError as error:
+            quoted = "\n".join(self._tail.rstrip().splitlines()[-QUOTED_LINES:])
+            outcome = Outcome.OWNER_TIMEOUT if isinstance(error, OwnerTimeoutError) else Outcome.FAILED
+            return self.build_report(outcome, f"{error}\n{quoted}".rstrip())
+        except Exception as error:  # One job must not stop the agent.
+            if isinstance(error, RequestRejectedError) and error.status == NO_LEASE_STATUS:
+                return self.build_report(Outcome.INTERRUPTED, str(error))
+            expected = isinstance(error, ComputeMeshError | OSError)
+            logger.warning("Cannot run %s of %s: %s", self.job.id, self.job.user, error, exc_info=not expected)
+            return self.build_report(Outcome.REJECTED, str(error) or type(error).__name__)
+
+    def build_report(self, outcome: Outcome, error: str = "", result: str = "") -> TaskFinished:
+        """Return the final report, with the output that was not sent yet."""
+        if self._tail and not self._tail.endswith("\n"):
+            self._unsent += b"\n"
+        return TaskFinished(
+            lease=self.task.lease,
+            outcome=outcome,
+            result=result.encode(),
+            error=error[: batch.MAX_ERROR_LENGTH].encode(errors="replace"),
+            log=bytes(self._unsent),
+            seconds=self._seconds,
+            outputs=tuple(self._outputs),
+        )
+
+    async def _run(self) -> str:
+        job = self.job
+        spec = await asyncio.shield(job.spec)
+        self._host.check_job(job.user, spec)
+        environment = await job.prepare(spec, self._report_progress)
+        files = (*spec.inputs, *self.task.inputs)
+        with job.inputs.hold(files):
+            await job.services.resources.enabled.wait()
+            async with job.use_runner(spec, environment) as runner:
+                inputs = await job.inputs.fetch(files)  # A new runner starts in the meantime.
+                await runner.wait_until_ready()
+                exited = await self._execute(runner, spec, self._build_request(runner, spec, environment, inputs))
+                if exited.error:
+                    raise TaskFailedError(f"The command did not start: {exited.error:.500}")
+                # The outputs of a failed attempt can explain the failure.
+                await self._upload(runner, exited.outputs)
+        return get_result(spec, exited)
+
+    def _build_request(
+        self, runner: RunnerSupervisor, spec: JobSpec, environment: JobEnvironment, inputs: dict[str, str]
+    ) -> RunTask:
+        task = self.task
+        variables = {
+            **environment.variables,
+            **dict.fromkeys(THREAD_VARIABLES, str(spec.slots)),
+            **spec.variables,
+            **self._host.assign_devices(task.lease, spec),
+            "MESH_JOB": task.job,
+            "MESH_TASK": str(task.index),
+            "MESH_ATTEMPT": str(task.attempt),
+        }
+        return RunTask(
+            directory=f"{runner.tree.sandbox.tasks}/{self._directory}",
+            command=EXECUTORS[spec.executor].build_command(spec, environment.python),
+            variables=variables,
+            stdin=task.payload,
+            inputs=inputs,
+            outputs=spec.outputs,
+        )
+
+    @property
+    def _directory(self) -> str:
+        return f"task-{self.task.lease[:8]}"
+
+    async def _execute(self, runner: RunnerSupervisor, spec: JobSpec, request: RunTask) -> Exited:
+        cpu_before = runner.measure_cpu_time() if spec.cpu_timeout else 0.0
+        exited, checked_at = runner.start_task(request, self._add_output), time.monotonic()
+        self.pid = runner.tree.pid
+        while True:
+            timeout = min(CHECK_INTERVAL, (spec.timeout or math.inf) - self._seconds)
+            await asyncio.wait((exited, runner.process), timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
+            now = time.monotonic()
+            self._seconds += 0.0 if runner.tree.suspended else now - checked_at
+            checked_at = now
+            if exited.done():
+                return exited.result()
+            if runner.process.done():
+                raise TaskFailedError(
+                    f"The task's sandbox {describe_exit(runner.process.result())}. "
+                    "The task may have exceeded the node's memory or disk limit."
+                )
+            cpu_seconds = runner.measure_cpu_time() - cpu_before if spec.cpu_timeout else 0.0
+            check_limits(spec, self._host.timeout, self._seconds, cpu_seconds)
+            self._send_output()
+
+    async def _upload(self, runner: RunnerSupervisor, names: Sequence[str]) -> None:
+        sandbox, directory = runner.tree.sandbox, f"{self._directory}/{WORK_DIRECTORY}"
+        upload = self.job.services.transfers.upload
+        try:
+            batch.validate_files([JobFile(name, "0" * 64, 0) for name in names], "The task's output")
+            root = Path(sandbox.work, "tasks")
+            self._outputs = [await upload(self.job.id, root, directory, name, sandbox.user) for name in names]
+        except (InvalidJobError, RequestRejectedError) as error:
+            if isinstance(error, RequestRejectedError) and error.status == NO_LEASE_STATUS:
+                raise
+            raise TaskFailedError(f"Cannot store the output files. {error}") from None
+
+    def _add_output(self, text: str) -> None:
+        data = text.encode()[: MAX_LOG_SIZE - self._log_size]
+        self._log_size += len(data)
+        self._unsent += data
+        self._tail = (self._tail + text[-QUOTED_SIZE:])[-QUOTED_SIZE:]
+
+    def _report_progress(self, text: str) -> None:
+        if not self._log_size:  # The first message shows that a build is the reason for the delay.
+            self._log_size = len(notice := f"[Building the environment: {text:.200}]\n".encode(errors="replace"))
+            self._unsent += notice
+            self._send_output()
+
+    def _send_output(self) -> None:
+        if self._unsent and self._host.send(TaskOutput(lease=self.task.lease, log=bytes(self._unsent))):
+            self._unsent.clear()
+
+
+def check_limits(spec: JobSpec, owner_timeout: float | None, seconds: float, cpu_seconds: float) -> None:
+    """Raise `TaskFailedError` if a task's run time or CPU time has reached a limit."""
+    if spec.timeout and seconds >= spec.timeout:
+        raise TaskFailedError(f"The task was killed after its timeout of {spec.timeout:g} s. Raise --timeout.")
+    if spec.cpu_timeout and cpu_seconds >= spec.cpu_timeout:
+        raise TaskFailedError(f"The task was killed after {spec.cpu_timeout:g} s of CPU time. Raise --cpu-timeout.")
+    if owner_timeout is not None and seconds >= owner_timeout:
+        raise OwnerTimeoutError(
+            f"The task was killed after {owner_timeout:g} s, the timeout that the node's owner has set. "
+            "Split it, or use other nodes."
+        )
+
+
+def get_result(spec: JobSpec, exited: Exited) -> str:
+    """Return the result of a command as JSON text. Raise `TaskFailedError` if the command has failed."""
+    if exited.code:
+        hint = " It may have exceeded the node's memory limit." if exited.code == -9 else ""
+        raise TaskFailedError(f"The task {describe_exit(exited.code)}.{hint}")
+    if exited.unmatched:
+        raise TaskFailedError(f"The task wrote no file that matches the output {exited.unmatched[0]!r:.200}.")
+    _check_size(exited.last_line)
+    return _check_size(EXECUTORS[spec.executor].parse_result(exited.last_line))
+
+
+def _check_size(result: str) -> str:
+    if len(result.encode()) > batch.MAX_RESULT_SIZE:
+        limit = format_size(batch.MAX_RESULT_SIZE)
+        raise TaskFailedError(
+            f"The last line of stdout exceeds {limit}. Write large results to a file, and use --output."
+        )
+    return result
+
+
+def describe_exit(code: int) -> str:
+    """Return a phrase for an exit code, or for the negated number of a signal."""
+    if code >= 0:
+        return f"exited with code {code}"
+    return f"was killed by {signal.Signals(-code).name if -code in set(signal.Signals) else f'signal {-code}'}"
