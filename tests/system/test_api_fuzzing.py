@@ -68,6 +68,8 @@ def test_no_server_errors(mesh):
         """Let a request get past the lookup of its node, cluster or task."""
         if "/nodes/" in case.path:
             case.path_parameters["name"] = "desk"
+            if case.method == "POST" and case.path.endswith("/drain"):
+                case.body = {"timeout": 0.01}  # No other node can take the result, so the drain would wait.
         elif "/clusters/" in case.path and case.method != "DELETE":
             case.path_parameters["name"] = cluster.id
         elif "/quotas/" in case.path:
