@@ -38,6 +38,7 @@ MAX_PATH_SIZE = 1000
 JOB_ID = re.compile(r"job-[0-9a-f]{10}")
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}")
 _VARIABLE = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
+_INVALID_CHARACTER = re.compile("[\0\ud800-\udfff]")
 _DIGEST = re.compile(r"[0-9a-f]{64}")
 
 
@@ -326,10 +327,10 @@ def _validate_spec(spec: JobSpec) -> None:
         if not _VARIABLE.fullmatch(name):
             raise InvalidJobError(f"Invalid variable name {name!r:.100}. Use letters, digits and underscores.")
     texts = (spec.command, *spec.arguments, *(f"{name}={value}" for name, value in spec.variables.items()))
-    if any("\0" in text for text in texts) or sum(len(text.encode()) + 8 for text in texts) > MAX_TEXT_SIZE:
+    if any(map(_INVALID_CHARACTER.search, texts)) or sum(len(text.encode()) + 8 for text in texts) > MAX_TEXT_SIZE:
         raise InvalidJobError(
-            f"The command, arguments and variables must have no NUL character and at most {format_size(MAX_TEXT_SIZE)} "
-            "together. Pass large data as an input file."
+            f"The command, arguments and variables must be UTF-8 without NUL, and have at most "
+            f"{format_size(MAX_TEXT_SIZE)} together. Pass large data as an input file."
         )
     parse_requirement(spec.requirement.to_spec())
     for label, seconds in (("timeout", spec.timeout), ("CPU timeout", spec.cpu_timeout)):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping
@@ -64,12 +65,17 @@ class ClaimRound:
         """Yield each new lease with its node. The fastest nodes choose first."""
         nodes, grants = self._limits.nodes, self._limits.grants
         shares = [(user, node) for user in self._jobs for node in grants.get(user, ()) if node in nodes]
-        # A node's limit on tasks can be lower than its slots. The user with fewer running tasks then gets the next one.
-        shares.sort(key=lambda share: (-get_speed(nodes[share[1]]), self._user_slots[share[0]]))
-        for user, node in shares:
-            while (task := self._claim(user, node)) is not None:
-                self._count(self._state.leases[task.lease])
-                yield node, task
+        shares.sort(key=lambda share: (-get_speed(nodes[share[1]]), share[1]))
+        for node, group in itertools.groupby(shares, key=lambda share: share[1]):
+            users = [user for user, _ in group]
+            while users:
+                # A node's limit on tasks can be lower than its slots, so the users take turns.
+                user = min(users, key=self._user_slots.__getitem__)
+                if (task := self._claim(user, node)) is None:
+                    users.remove(user)
+                else:
+                    self._count(self._state.leases[task.lease])
+                    yield node, task
 
     def _count(self, lease: Lease) -> None:
         job = self._state.jobs[lease.job]

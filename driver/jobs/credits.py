@@ -125,9 +125,9 @@ def list_transfers(connection: sa.Connection, name: str | None, count: int, befo
     if name is not None:  # Separate queries can each read an index in order.
         own = (name, name + RESERVE_SUFFIX)
         queries = [query.where(column == key) for column in (columns.source, columns.destination) for key in own]
-    rows = {row.sequence: row._asdict() for part in queries for row in connection.execute(part)}
+    rows = {row.sequence: row for part in queries for row in connection.execute(part)}
     newest = sorted(rows, reverse=True)[:count]
-    return msgspec.convert([rows[sequence] for sequence in newest], list[Transfer])
+    return msgspec.convert([rows[sequence] for sequence in newest], list[Transfer], from_attributes=True)
 
 
 def _transfer(

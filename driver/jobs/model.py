@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from computemesh.models.batch import JobSpec, TaskCounts
 
@@ -21,8 +21,8 @@ class ActiveJob:
     mixed_costs: bool
     """Whether the payloads have different costs."""
     log_size: int
-    seconds_per_unit: float = 0.0
-    """The run time of the last succeeded task, for a cost of 1 on a node of speed 1. 0 if unknown."""
+    seconds_per_unit: float = field(default=0.0, compare=False)
+    """The run time of the last succeeded task, for a cost of 1 on a node of speed 1. 0 if unknown. Not stored."""
 
 
 @dataclass(frozen=True, slots=True)

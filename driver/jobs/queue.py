@@ -107,7 +107,7 @@ class JobQueue:
                 self.state.jobs[row.id] = _load_job(connection, row.id)
                 self.state.leases |= _load_leases(connection, row.id)
             sizes = sa.select(jobs.c.user, sa.func.sum(jobs.c.size)).group_by(jobs.c.user)
-            self.state.sizes.update(dict(connection.execute(sizes).tuples().all()))
+            self.state.sizes.update({user: int(size) for user, size in connection.execute(sizes)})
         self.state.jobs = _sort_jobs(self.state.jobs)
 
     @contextmanager
