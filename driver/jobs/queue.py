@@ -44,10 +44,11 @@ _UPDATE_JOB = (
 )
 _INSERT_LOG = job_logs.insert()
 _IS_PENDING = (_tasks.job == sa.bindparam("job_id"), _tasks.state == TaskState.PENDING)
+_SELECT_COST = sa.select(sa.func.max(_tasks.cost)).where(*_IS_PENDING, _tasks.cost <= sa.bindparam("max_cost"))
 _SELECT_NEXT = (
     sa.select(_tasks.position, _tasks.cost, _tasks.attempts, _tasks.payload, _tasks.inputs)
-    .where(*_IS_PENDING, _tasks.cost <= sa.bindparam("max_cost"))
-    .order_by(_tasks.cost.desc(), _tasks.position)
+    .where(*_IS_PENDING, _tasks.cost == _SELECT_COST.correlate(None).scalar_subquery())
+    .order_by(_tasks.position)
     .limit(1)
 )
 _SELECT_COSTS = sa.select(

@@ -5,7 +5,7 @@ To change a table, add a revision to ``migrations/versions`` and set `REVISION` 
 
 from __future__ import annotations
 
-from sqlalchemy import BigInteger, Boolean, Column, Double, Index, Integer, MetaData, String, Table, Text, desc
+from sqlalchemy import BigInteger, Boolean, Column, Double, Index, Integer, MetaData, String, Table, Text
 
 REVISION = "0002"
 """The Alembic revision that these tables correspond to."""
@@ -134,7 +134,7 @@ job_tasks = Table(
     Column("inputs", Text, nullable=False),
     Column("result", Text, nullable=False, server_default=""),
     Column("outputs", Text, nullable=False, server_default=""),
-    Index("job_tasks_by_cost", "job", "state", desc("cost"), "position"),
+    Index("job_tasks_by_cost", "job", "state", "cost", "position"),
 )
 
 job_logs = Table(

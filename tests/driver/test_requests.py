@@ -76,6 +76,9 @@ async def test_malformed_bodies(api):
     ]
     assert {"/v1/why", "/v1/enroll", "/ui/session", "/ui/v1/nodes/desk/drain"} <= set(paths)
     surrogates = dict.fromkeys(("key", "name", "node", "request", "secret", "token"), "\ud800")
+    paths.remove("/v1/jobs")  # decodes its own body
+    for body in ("[]", "null", '{"spec": ' + "[" * 50_000, {"spec": surrogates}):
+        await assert_rejected(api, "POST", "/v1/jobs", body, "The job is malformed")
     for path in paths:
         await assert_rejected(api, "POST", path, "[]", "must be a JSON object")
         await assert_rejected(api, "POST", path, "null", "must be a JSON object")

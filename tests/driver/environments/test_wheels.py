@@ -13,7 +13,8 @@ import pytest
 from tornado import netutil, web
 
 from computemesh.driver.api import server
-from computemesh.driver.api.wheels import MissingWheelsHandler, WheelDownloadHandler, WheelUploadHandler
+from computemesh.driver.api.transfers import UploadHandler
+from computemesh.driver.api.wheels import MissingWheelsHandler, WheelDownloadHandler
 from computemesh.driver.auth.ca import open_authority
 from computemesh.driver.environments.wheels import WheelStore
 from computemesh.environments.capture import CapturedEnvironment, upload_wheels
@@ -51,7 +52,7 @@ async def mesh(tmp_path, monkeypatch):
     }
     routes = [
         (r"/v1/wheels", MissingWheelsHandler, services),
-        (r"/v1/wheels/([^/]+)", WheelUploadHandler, services),
+        (r"/v1/wheels/([^/]+)", UploadHandler, services | {"store": store}),
         (
             r"/v1/wheels/([^/]+)/([^/]+)",
             WheelDownloadHandler,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from alembic import op
-from sqlalchemy import BigInteger, Boolean, Column, Double, Index, Integer, Text, desc
+from sqlalchemy import BigInteger, Boolean, Column, Double, Index, Integer, Text
 
 revision = "0002"
 down_revision = "0001"
@@ -58,7 +58,7 @@ def upgrade() -> None:
         Column("inputs", Text, nullable=False),
         Column("result", Text, nullable=False, server_default=""),
         Column("outputs", Text, nullable=False, server_default=""),
-        Index("job_tasks_by_cost", "job", "state", desc("cost"), "position"),
+        Index("job_tasks_by_cost", "job", "state", "cost", "position"),
     )
     op.create_table(
         "job_logs",
