@@ -4,6 +4,7 @@
 
     ComputeMeshError
     ├── InvalidRequirementError
+    ├── InvalidJobError
     ├── ConfigurationError
     ├── DriverError
     │   ├── DriverUnreachableError
@@ -13,6 +14,7 @@
     ├── NotConnectedError
     ├── AgentNotRunningError
     ├── JobNotFoundError
+    ├── JobFailedError
     ├── SerializationError
     ├── WorkspaceError
     ├── TaskInterruptedError
@@ -85,6 +87,10 @@ class AgentNotRunningError(ComputeMeshError):
 
 class JobNotFoundError(ComputeMeshError, LookupError):
     """The job does not exist, or its results were released."""
+
+
+class JobFailedError(ComputeMeshError):
+    """A task of a batch job failed or was cancelled."""
 
 
 class SerializationError(ComputeMeshError, TypeError):

@@ -262,10 +262,11 @@ def get_costs(tasks: Sequence[TaskSpec]) -> list[float]:
     >>> get_costs([TaskSpec(msgspec.Raw(b'{"cost": 4}')), TaskSpec(msgspec.Raw(b"{}"))])
     [4.0, 1.0]
     """
-    return [_get_cost(index, bytes(task.payload)) for index, task in enumerate(tasks)]
+    return [get_cost(index, bytes(task.payload)) for index, task in enumerate(tasks)]
 
 
-def _get_cost(index: int, payload: bytes) -> float:
+def get_cost(index: int, payload: bytes) -> float:
+    """Return the cost of one payload. See `get_costs`."""
     if len(payload) > MAX_PAYLOAD_SIZE:
         sizes = f"{format_size(len(payload))}, but the limit is {format_size(MAX_PAYLOAD_SIZE)}"
         raise InvalidJobError(f"Payload {index} has {sizes}. Pass large data as an input file.")

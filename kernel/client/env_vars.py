@@ -5,10 +5,10 @@ from __future__ import annotations
 import os
 from collections.abc import Iterable, Mapping
 
+from computemesh.environments.forwarding import parse_variables
 from computemesh.exceptions import RequestRejectedError
 from computemesh.kernel.client.connection import get_mesh
 from computemesh.kernel.client.dask_client import MeshClient
-from computemesh.kernel.client.env_forwarding import parse_variables
 from computemesh.runtime import env_vars
 
 

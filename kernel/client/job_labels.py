@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from distributed.client import SourceCode
 
-from computemesh.kernel.client.env_forwarding import redact
+from computemesh.environments.forwarding import redact
 from computemesh.kernel.remote.context import get_shell
 from computemesh.models.jobs import CELL_FILENAME_PREFIX, MAX_DEFINITIONS, FunctionDefinition
 

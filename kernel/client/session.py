@@ -19,6 +19,7 @@ from cryptography import x509
 
 from computemesh.environments.capture import CapturedEnvironment, capture_environment, upload_wheels
 from computemesh.environments.compatibility import merge_environments
+from computemesh.environments.forwarding import EnvForwarding
 from computemesh.exceptions import (
     AuthenticationError,
     ClusterStartError,
@@ -27,7 +28,6 @@ from computemesh.exceptions import (
     DriverUnreachableError,
     RequestRejectedError,
 )
-from computemesh.kernel.client.env_forwarding import EnvForwarding
 from computemesh.kernel.client.named_environment import load_named_environment
 from computemesh.kernel.client.renewal import CertificateRenewer
 from computemesh.kernel.display.cluster import STATUS_DELAY, StatusLine, describe_wait

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from computemesh.environments.forwarding import select_variables
 from computemesh.exceptions import ConfigurationError, DriverUnreachableError, NotConnectedError
-from computemesh.kernel.client.env_forwarding import select_variables
 from computemesh.net.api_client import DriverClient, export_credentials, renew
 from computemesh.security import credentials
 from computemesh.security.credentials import (

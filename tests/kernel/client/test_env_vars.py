@@ -6,8 +6,8 @@ import dask
 import pytest
 from distributed.protocol.serialize import ToPickle
 
+from computemesh.environments.forwarding import EnvForwarding, parse_variables, redact
 from computemesh.exceptions import ConfigurationError
-from computemesh.kernel.client.env_forwarding import EnvForwarding, parse_variables, redact
 from computemesh.runtime.env_vars import EnvVars
 
 ENVIRONMENT = {"AWS_KEY": "a", "AWS_REGION": "b", "HOME": "/home/ann", "COMPUTEMESH_HOME": "/mesh"}

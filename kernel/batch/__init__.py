@@ -1,0 +1,1 @@
+"""The client side of batch jobs. These modules import neither `distributed` nor pandas, so commands start fast."""
