@@ -16,6 +16,7 @@ from functools import cache
 from computemesh._version import __version__
 
 __all__ = [
+    "BatchJob",
     "Executor",
     "Job",
     "LocalMesh",

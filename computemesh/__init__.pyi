@@ -1,4 +1,5 @@
 # lazy-loader reads these imports at run time. Each name must also be listed in __init__.py.
+from .kernel.batch.handle import BatchJob as BatchJob
 from .kernel.checkpoint.api import checkpoint as checkpoint
 from .kernel.checkpoint.api import progress as progress
 from .kernel.checkpoint.api import restore as restore

@@ -462,6 +462,16 @@ def find_mesh(adopt: bool = True) -> Mesh | None:
         return _current if _current is not None and _current.local and not _current.closed else None
 
 
+def get_open_mesh() -> Mesh | None:
+    """Return the connection that `find_mesh` would return without connecting. Local threads do not count."""
+    if (mesh := _get_task_mesh()) is not None:
+        return mesh
+    with _lock:
+        if _current is not None and not _current.closed and not _current.local:
+            return _current
+        return None if _get_external_client() is None else find_mesh()
+
+
 def disconnect() -> None:
     """Close the default connection and clear any recorded connection failure."""
     global _current, _last_failure, _local_warning

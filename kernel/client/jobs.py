@@ -20,16 +20,29 @@ from dask.utils import key_split, parse_timedelta
 from distributed import Client, Future
 
 from computemesh import config
-from computemesh.exceptions import DriverError, InvalidRequirementError, JobNotFoundError, WorkspaceError
+from computemesh.exceptions import (
+    DriverError,
+    InvalidRequirementError,
+    JobNotFoundError,
+    NotConnectedError,
+    RequestRejectedError,
+    WorkspaceError,
+)
+from computemesh.kernel.batch.handle import SDK_KIND, BatchJob
+from computemesh.kernel.batch.results import format_counts
 from computemesh.kernel.client import dask_compat, job_files, job_store
-from computemesh.kernel.client.connection import Mesh, get_mesh
+from computemesh.kernel.client.connection import Mesh, get_mesh, get_open_mesh
 from computemesh.kernel.client.futures import LIVE_DISPLAY_DURATION, MeshFuture
 from computemesh.kernel.display.progress import format_elapsed, format_panel_link
 from computemesh.kernel.display.renderers import show_live
 from computemesh.kernel.display.reports import format_html_row, format_table
+from computemesh.models.batch import JOB_ID
 from computemesh.models.clusters import ClusterInfo, ClusterPhase
 from computemesh.models.jobs import DetachedJobRecord
 from computemesh.models.requirements import invalid_value_error
+from computemesh.net.api_client import DriverClient
+from computemesh.net.job_client import JobClient
+from computemesh.security.credentials import find_identity
 from computemesh.security.dask_tls import ClusterSecurity
 from computemesh.utils.errors import log_and_suppress
 
@@ -39,6 +52,7 @@ if TYPE_CHECKING:
 JobStatus = Literal["running", "waiting", "failed", "finished", "released"]
 
 MAX_LOCAL_JOBS = 500
+MAX_LISTED_JOBS = 10_000
 _NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}")
 _ACTIVE_STATUSES = frozenset({"running", "waiting"})
 _STATUS_BY_TASK_STATE: dict[str | None, JobStatus] = {
@@ -262,7 +276,7 @@ class Job:
         show_live(self, lambda: self, lambda job: job.status in _ACTIVE_STATUSES, LIVE_DISPLAY_DURATION)
 
 
-class JobList(tuple[Job, ...]):
+class JobList(tuple[Job | BatchJob, ...]):
     """A sequence of jobs that is displayed as a table."""
 
     __slots__ = ()
@@ -282,7 +296,7 @@ class JobList(tuple[Job, ...]):
         show_live(
             self,
             jobs,
-            lambda latest: any(job.status in _ACTIVE_STATUSES for job in latest),
+            lambda latest: any(map(_is_active, latest)),
             LIVE_DISPLAY_DURATION,
             "jobs",
         )
@@ -355,12 +369,12 @@ def keep(
 
 
 def jobs() -> JobList:
-    """List your named jobs, and the jobs of this process whose results have not been released.
+    """List your batch jobs, your named jobs, and the jobs of this process whose results have not been released.
 
     Returns
     -------
     JobList
-        A sequence of `Job`, newest first, that is displayed as a table.
+        A sequence of `Job` and `BatchJob`, newest first, that is displayed as a table.
 
     Examples
     --------
@@ -370,23 +384,30 @@ def jobs() -> JobList:
     mesh = get_mesh()
     client = mesh.client
     local = [Job(*record, client) for record in list(_local_jobs.values())]
-    available = [job for job in local if job.status != "released"]
+    available: list[Job | BatchJob] = [job for job in local if job.status != "released"]
     available += [_load_job(client, record) for record in _prune_records(client)]
     available += [_load_job(other.client(), other.record) for other in _find_other_jobs(mesh) if other.client]
+    if (queue := _open_queue(mesh)) is not None:
+        try:
+            listed = queue.list_jobs(count=MAX_LISTED_JOBS)
+            available += [BatchJob(queue, info) for info in listed if info.kind != SDK_KIND]
+        except DriverError as error:  # A cluster keeps running while the driver restarts.
+            print(f"Batch jobs are not listed. {error}", file=sys.stderr)
     return JobList(sorted(available, key=lambda job: job.created_at, reverse=True))
 
 
-def job(id: str | int) -> Job:  # noqa: A002
-    """Retrieve one of your jobs.
+def job(id: str | int) -> Job | BatchJob:  # noqa: A002
+    """Retrieve one of your jobs. A batch job needs no cluster.
 
     Parameters
     ----------
     id : str or int
-        A name passed to `keep`, `submit` or `map` in any process, or the number of a job in this process.
+        A name passed to `keep`, `submit` or `map` in any process, the number of a job in this process, or the name or
+        ID of a batch job. If several jobs have the name, the newest is returned.
 
     Returns
     -------
-    Job
+    Job or BatchJob
 
     Raises
     ------
@@ -399,6 +420,42 @@ def job(id: str | int) -> Job:  # noqa: A002
     >>> mesh.job("power").result()  # doctest: +SKIP
     1024
     """
+    name, connection = str(id), get_open_mesh()
+    if not name or name.isdigit() or (queue := _open_queue(connection)) is None:
+        return _find_cluster_job(id)
+    try:
+        found = BatchJob(queue, queue.get(name))
+    except DriverError as error:
+        is_missing = isinstance(error, RequestRejectedError) and error.status < 500
+        if JOB_ID.fullmatch(name):
+            raise (JobNotFoundError(str(error)) if is_missing else error) from None
+        try:
+            return _find_cluster_job(id)
+        except JobNotFoundError:
+            if is_missing:
+                raise
+            raise error from None
+    if not JOB_ID.fullmatch(name) and (connection is not None or _has_named_job(queue, name)):
+        with log_and_suppress(JobNotFoundError):
+            candidates: tuple[Job | BatchJob, ...] = (found, _find_cluster_job(id))
+            return max(candidates, key=lambda item: item.created_at)
+    return found
+
+
+def _open_queue(mesh: Mesh | None) -> JobClient | None:
+    """Return the client for the driver of `mesh`, or for the saved credentials. None if there is no driver."""
+    try:
+        identity = find_identity() if mesh is None else mesh.identity
+    except NotConnectedError:
+        return None
+    return None if identity is None else JobClient(DriverClient(identity))
+
+
+def _has_named_job(queue: JobClient, name: str) -> bool:
+    return any(info.kind == SDK_KIND and info.id == name for info in queue.list_jobs(count=MAX_LISTED_JOBS))
+
+
+def _find_cluster_job(id: str | int) -> Job:  # noqa: A002
     mesh = get_mesh()
     client = mesh.client
     records = _prune_records(client)
@@ -516,7 +573,15 @@ def _summarize_status(counts: Mapping[JobStatus, int]) -> JobStatus:
     return next((status for status in precedence if counts.get(status)), "released")
 
 
-def _format_row(job: Job) -> tuple[str, ...]:
+def _is_active(job: Job | BatchJob) -> bool:
+    return not job.info.state.finished if isinstance(job, BatchJob) else job.status in _ACTIVE_STATUSES
+
+
+def _format_row(job: Job | BatchJob) -> tuple[str, ...]:
+    if isinstance(job, BatchJob):  # The listing has provided the state, which saves one request per row.
+        info, label = job.info, f"{job.id} ({job.name})" if job.name else job.id
+        expires, age = "-" if info.expires_at is None else _format_time(info.expires_at), _format_age(job.created_at)
+        return label, f"{job.kind} {job.title}", info.state.value, format_counts(info.counts), age, expires
     counts, age = job.counts, _format_age(job.created_at)
     expires = "-" if job.expires_at is None else _format_time(job.expires_at)
     return job.id, f"{job.kind} {job.title}", _summarize_status(counts), _format_counts(counts), age, expires

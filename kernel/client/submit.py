@@ -18,6 +18,7 @@ from dask.utils import funcname
 from distributed import Future, futures_of
 
 from computemesh import config
+from computemesh.kernel.batch.handle import BatchJob
 from computemesh.kernel.client.connection import Mesh, TaskReference, get_mesh
 from computemesh.kernel.client.futures import MeshFuture, as_mesh_future, translate_errors
 from computemesh.kernel.client.job_files import stage_job_inputs
@@ -231,7 +232,7 @@ def as_completed(futures: Iterable[Future[Any]], *, with_results: bool = False) 
             yield (future, future.result()) if with_results else future
 
 
-def cancel(futures: Future[Any] | Iterable[object] | Job | MeshJob) -> None:
+def cancel(futures: Future[Any] | Iterable[object] | Job | BatchJob | MeshJob) -> None:
     """Cancel futures or a job.
 
     Pending tasks never start, and running tasks are terminated. Tasks in worker threads, such as plain Dask tasks, run
@@ -239,7 +240,7 @@ def cancel(futures: Future[Any] | Iterable[object] | Job | MeshJob) -> None:
 
     Parameters
     ----------
-    futures : Future, collection of Future, or Job
+    futures : Future, collection of Future, Job or BatchJob
         The work to cancel.
 
     Examples
@@ -249,7 +250,7 @@ def cancel(futures: Future[Any] | Iterable[object] | Job | MeshJob) -> None:
     """
     from computemesh.kernel.magics.handle import is_job
 
-    if is_job(futures):
+    if isinstance(futures, BatchJob) or is_job(futures):
         futures.cancel()
     else:
         get_mesh().client.cancel(futures_of(futures) or [futures], force=True)

@@ -14,7 +14,7 @@ from computemesh.kernel.client.uploads import Uploads
 from tests.directories import REPOSITORY
 
 NAMES = sorted(set(computemesh.__all__) - {"__version__"})
-RETURNED_TYPES = {"Job", "Mesh", "MeshFuture", "Task", "Uploads"}
+RETURNED_TYPES = {"BatchJob", "Job", "Mesh", "MeshFuture", "Task", "Uploads"}
 """Classes whose constructors are not public."""
 CALLABLES = {name: getattr(computemesh, name) for name in NAMES} | {"Task": Task, "Uploads": Uploads}
 CALLABLES |= {
