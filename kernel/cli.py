@@ -1,4 +1,4 @@
-"""The ``mesh kernelspec`` and ``mesh batch`` commands."""
+"""The ``mesh kernelspec`` and ``mesh batch`` commands, and the group that includes those for batch jobs."""
 
 from __future__ import annotations
 
@@ -10,13 +10,14 @@ from pathlib import Path
 import click
 
 from computemesh.exceptions import ConfigurationError
+from computemesh.kernel.batch import cli as batch_cli
 from computemesh.utils.cli_options import home_option
 
 KERNEL_NAME = "computemesh"
 LOGOS = ("logo-32x32.png", "logo-64x64.png", "logo-svg.svg")
 
 
-@click.group()
+@click.group(commands=[batch_cli.submit, batch_cli.jobs, batch_cli.credits_group])
 def commands() -> None:
     """Notebook commands."""
 
@@ -52,7 +53,10 @@ def install(scope: str) -> None:
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
     metavar="NOTEBOOK...",
 )
-@click.option("--out", required=True, type=click.Path(file_okay=False, path_type=Path), help="Output directory.")
+@click.option("--out", type=click.Path(file_okay=False, path_type=Path), help="Output directory.")
+@click.option("--detach", is_flag=True, help="Queue the notebooks as a job and exit. See `mesh jobs`.")
+@click.option("--name", default="", help="The job's name. Needs --detach.")
+@click.option("--output", "outputs", metavar="GLOB", multiple=True, help="Keep these files too. Needs --detach.")
 @click.option(
     "-p", "--parameter", "parameters", nargs=2, multiple=True, metavar="NAME VALUE", help="Set a notebook parameter."
 )
@@ -83,7 +87,10 @@ def install(scope: str) -> None:
 @home_option("Directory with the credentials of the mesh to use.")
 def batch(
     notebooks: tuple[Path, ...],
-    out: Path,
+    out: Path | None,
+    detach: bool,
+    name: str,
+    outputs: tuple[str, ...],
     parameters: tuple[tuple[str, str], ...],
     parameters_file: Path | None,
     max_parallel: int | None,
@@ -103,10 +110,21 @@ def batch(
     \b
     mesh batch *.ipynb --out done -p year 2026
     mesh batch *.ipynb --out done -p year 2026 --checkpoint --resume
+    mesh batch *.ipynb --detach --name reports --file data
     """
     from computemesh.kernel.notebook.batch import DEFAULT_CONCURRENCY, BatchOptions, parse_parameters, run_batch
     from computemesh.security.credentials import select_home
 
+    if detach:
+        if out is not None:
+            raise click.UsageError("--detach takes no --out. Use `mesh jobs results JOB --download DIR` later.")
+        for option, value in (("--max-parallel", max_parallel), ("--checkpoint", checkpoint), ("--resume", resume)):
+            if value:
+                raise click.UsageError(f"{option} needs this command to keep running. Remove it or --detach.")
+    elif out is None:
+        raise click.UsageError("Pass --out DIRECTORY, or --detach.")
+    elif name or outputs:
+        raise click.UsageError("--name and --output need --detach.")
     if home is not None:
         select_home(home)
     options = BatchOptions(
@@ -118,7 +136,13 @@ def batch(
         checkpoint=checkpoint,
         files=files or None,
     )
-    raise SystemExit(run_batch(notebooks, out, options, resume))
+    if out is not None:
+        raise SystemExit(run_batch(notebooks, out, options, resume))
+    from computemesh.kernel.notebook.detached import submit_notebooks
+
+    client = batch_cli.connect(home)
+    info = submit_notebooks(client, notebooks, options, name, outputs)
+    batch_cli.report_submission(client, info, wait=False, as_json=False)
 
 
 def build_kernelspec(executable: str) -> dict[str, object]:

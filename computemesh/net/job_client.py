@@ -128,6 +128,12 @@ class JobClient:
             yield from page
             start = page[-1].index + 1
 
+    def get_task(self, job: str, index: int) -> TaskInfo:
+        """Return one task. Raise `InvalidJobError` if there is none with this index."""
+        for task in self._get(f"{_locate(job)}/tasks?start={index}&count=1", list[TaskInfo]):
+            return task
+        raise InvalidJobError(f"{job} has no task {index}. Run `mesh jobs status {job}`.")
+
     def iterate_logs(self, job: str, task: int | None = None, after: int = 0) -> Iterator[LogEntry]:
         """Yield the stored log entries of a job or of one task, after the sequence number `after`."""
         selection = "" if task is None else f"&task={task}"

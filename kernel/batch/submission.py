@@ -69,6 +69,11 @@ def collect_variables(assignments: Iterable[str] = (), patterns: Iterable[str] =
     return {name: value for name, value in values.items() if value is not None}
 
 
+def format_description(text: str) -> str:
+    """Return `text` as a valid `JobRequest.description`."""
+    return escape_control_characters(text)[:200]
+
+
 def submit_job(
     client: JobClient, request: JobRequest, files: InputFiles, environment: str = "", capture: bool = True
 ) -> JobInfo:
