@@ -26,6 +26,7 @@ from computemesh.driver.api.credits import (
 from computemesh.driver.api.events import AuditHandler, EventsHandler
 from computemesh.driver.api.feed import FeedSocket
 from computemesh.driver.api.install import InstallScriptHandler, UpgradeHandler, WheelHandler
+from computemesh.driver.api.job_directory import JobDirectory
 from computemesh.driver.api.jobs import (
     CancelJobHandler,
     JobFileHandler,
@@ -92,7 +93,7 @@ def create_api_application(driver: Driver, endpoint: DashboardEndpoint | None) -
     """Return the application for the driver's main port: the API and the dashboard."""
     events, nodes, clusters = driver.events, driver.nodes, {"clusters": driver.clusters}
     environments = {"environments": driver.environments, "libraries": driver.libraries}
-    jobs = {"jobs": driver.jobs}
+    jobs = {"jobs": driver.jobs, "directory": JobDirectory(driver.jobs, driver.clusters)}
     node_queries = {"nodes": nodes, "allocations": driver.allocations, **jobs}
     routes: list[Route] = [
         (r"/v1/openapi.json", OpenApiHandler, {}),

@@ -8,6 +8,7 @@ from typing import Annotated, ClassVar
 from msgspec import Meta
 
 from computemesh.driver.api.base import USER_ROLES, ApiHandler
+from computemesh.driver.api.job_directory import JobDirectory
 from computemesh.driver.api.operations import BINARY, operation
 from computemesh.driver.api.transfers import FileHandler, LargeBodyHandler, send_file
 from computemesh.driver.api.validation import NonNegative
@@ -39,6 +40,7 @@ class JobsHandler(LargeBodyHandler):
     """``/v1/jobs``."""
 
     jobs: JobService
+    directory: JobDirectory
 
     def prepare(self) -> None:
         """Authenticate the caller, and charge for the body before it arrives."""
@@ -57,11 +59,14 @@ class JobsHandler(LargeBodyHandler):
 
     @operation()
     async def get(self, *, count: PageSize = 200, all_users: bool = False) -> list[JobInfo]:
-        """List the caller's jobs, newest first. An administrator can list the jobs of all users."""
+        """List the caller's batch jobs and named SDK jobs, newest first. An administrator can list those of all users.
+
+        If a scheduler does not respond, the list starts with an entry that has its cluster's ID and an ``error``.
+        """
         if all_users and self.peer.role is not Role.ADMIN:
             raise RequestRejectedError("Only an administrator can list the jobs of all users.", 403)
         async with self.caller_lock:
-            return await self.jobs.list_jobs(None if all_users else self.peer.name, count)
+            return await self.directory.list_jobs(None if all_users else self.peer.name, count)
 
     @operation(body=JobRequest)
     async def post(self) -> Submission:
@@ -74,56 +79,58 @@ class JobHandler(ApiHandler):
     """``/v1/jobs/JOB``."""
 
     jobs: JobService
+    directory: JobDirectory
 
     @operation()
     async def get(self, job: str, *, wait: Annotated[int, Meta(ge=0, le=MAX_WAIT_MILLISECONDS)] = 0) -> JobInfo:
         """Return a job. Wait up to ``wait`` milliseconds for it to finish."""
-        info = await self.jobs.get(self.peer, job, manage=True)
-        if not wait or info.state.finished:
-            return info
-        await self.jobs.dispatcher.wait_for_end(info.id, wait / 1000)
-        return await self.jobs.get(self.peer, info.id, manage=True)
+        found = await self.directory.find(self.peer, job, manage=True)
+        if not wait or found.info.state.finished:
+            return found.info
+        return await self.directory.wait(self.peer, found, wait / 1000)
 
     @operation()
     async def delete(self, job: str) -> dict[str, str]:
         """Delete a finished job with its results and logs."""
-        await self.jobs.remove(info := await self.jobs.get(self.peer, job, manage=True))
+        await self.jobs.remove(info := await self.directory.find_batch_job(self.peer, job, manage=True, change=True))
         return {"removed": info.id}
 
 
 class CancelJobHandler(ApiHandler):
     """``/v1/jobs/JOB/cancel``."""
 
-    jobs: JobService
+    directory: JobDirectory
 
     @operation()
     async def post(self, job: str) -> CancelSummary:
         """Cancel the pending tasks and kill the running ones."""
-        return await self.jobs.cancel(await self.jobs.get(self.peer, job, manage=True))
+        return await self.directory.cancel(await self.directory.find(self.peer, job, manage=True, change=True))
 
 
 class RetryJobHandler(ApiHandler):
     """``/v1/jobs/JOB/retry``."""
 
     jobs: JobService
+    directory: JobDirectory
 
     @operation()
     async def post(self, job: str) -> dict[str, int]:
         """Requeue the failed and the cancelled tasks."""
-        return {"retried": await self.jobs.retry(await self.jobs.get(self.peer, job))}
+        return {"retried": await self.jobs.retry(await self.directory.find_batch_job(self.peer, job, change=True))}
 
 
 class JobTasksHandler(ApiHandler):
     """``/v1/jobs/JOB/tasks``."""
 
     jobs: JobService
+    directory: JobDirectory
 
     @operation()
     async def get(
         self, job: str, *, start: TaskIndex = 0, count: PageSize = 5000, state: TaskState | None = None
     ) -> list[TaskInfo]:
         """List tasks with their results, from the index ``start``. Only an empty page marks the end."""
-        info = await self.jobs.get(self.peer, job)
+        info = await self.directory.find_batch_job(self.peer, job)
         async with self.caller_lock:
             return await self.jobs.read(partial(queries.list_tasks, job=info.id, start=start, count=count, state=state))
 
@@ -132,13 +139,14 @@ class JobLogsHandler(ApiHandler):
     """``/v1/jobs/JOB/logs``."""
 
     jobs: JobService
+    directory: JobDirectory
 
     @operation()
     async def get(
         self, job: str, *, after: NonNegative = 0, count: PageSize = 5000, task: TaskIndex | None = None
     ) -> list[LogEntry]:
         """List the log entries after the sequence number ``after``. Only an empty page marks the end."""
-        info = await self.jobs.get(self.peer, job)
+        info = await self.directory.find_batch_job(self.peer, job)
         async with self.caller_lock:
             return await self.jobs.read(partial(queries.list_logs, job=info.id, after=after, count=count, task=task))
 
@@ -148,13 +156,14 @@ class JobSpecHandler(ApiHandler):
 
     allowed_roles: ClassVar[frozenset[Role] | None] = USER_ROLES | {Role.NODE}
     jobs: JobService
+    directory: JobDirectory
 
     @operation()
     async def get(self, job: str) -> JobSpec:
         """Return the settings of a job to its user, or to a node that runs one of its tasks."""
         if self.peer.role is Role.NODE:
             return _get_leased_job(self, job).spec
-        return await self.jobs.get_spec(await self.jobs.get(self.peer, job))
+        return await self.jobs.get_spec(await self.directory.find_batch_job(self.peer, job))
 
 
 class JobFileHandler(FileHandler):
@@ -163,6 +172,7 @@ class JobFileHandler(FileHandler):
     SUPPORTED_METHODS = ("GET", "PUT")
     allowed_roles: ClassVar[frozenset[Role] | None] = USER_ROLES | {Role.NODE}
     jobs: JobService
+    directory: JobDirectory
 
     def get_uploader(self) -> str:
         """Return the job's user."""
@@ -171,7 +181,11 @@ class JobFileHandler(FileHandler):
     @operation(produces=(BINARY,))
     async def get(self, job: str, sha256: str) -> None:
         """Send an input or output file to the job's user, or to a node that runs one of its tasks."""
-        found = _get_leased_job(self, job) if self.peer.role is Role.NODE else await self.jobs.get(self.peer, job)
+        found = (
+            _get_leased_job(self, job)
+            if self.peer.role is Role.NODE
+            else await self.directory.find_batch_job(self.peer, job)
+        )
         if not await self.jobs.read(partial(queries.has_file, job=found.id, sha256=sha256)):
             raise RequestRejectedError(f"{found.id} has no file with the digest {sha256:.64}.", 404)
         await send_file(self, self.store.get_path(found.user, sha256))

@@ -85,6 +85,27 @@ class Jobs(Struct):
     omitted: Count
 
 
+class NamedJob(Struct):
+    """A named job of the SDK, with its tasks by state. This is also the response to ``cancel-named-job``."""
+
+    name: Annotated[str, Meta(pattern=r"\A[A-Za-z0-9][A-Za-z0-9_.-]{0,63}\Z")]
+    title: Annotated[str, Meta(max_length=200)]
+    created_at: Timestamp
+    expires_at: Timestamp
+    pending: Count
+    running: Count
+    succeeded: Count
+    failed: Count
+    cancelled: Count
+
+
+class NamedJobs(Struct):
+    """The response to ``named-jobs``."""
+
+    jobs: Rows[NamedJob]
+    omitted: Count
+
+
 class TaskLocation(Struct):
     """The response to an action on a task."""
 

@@ -35,6 +35,7 @@ from computemesh.protocol.scheduler import (
     apply_nodes_delta,
 )
 from computemesh.scheduler_plugin.diagnostics.failure_groups import group_failures
+from computemesh.scheduler_plugin.diagnostics.named_jobs import cancel_named_job, describe_named_jobs
 from computemesh.scheduler_plugin.hooks import Hook
 from computemesh.scheduler_plugin.plugin import MeshPlugin
 from computemesh.scheduler_plugin.workers.registry import WorkerInfo
@@ -242,6 +243,10 @@ class DriverLink:
                 return await diagnostics.progress.report()
             case "titles":
                 return self._plugin.jobs.get_titles()
+            case "named-jobs":
+                return describe_named_jobs(self._plugin.adapter.scheduler, request.argument)
+            case "cancel-named-job":
+                return cancel_named_job(self._plugin.adapter.scheduler, request.argument)
             case "running-tasks":
                 return diagnostics.running.describe_all(request.node)
             case "plots":
