@@ -123,8 +123,8 @@ class Driver:
         # Each installation makes two requests: one for the script and one for the wheel.
         self.installer = InstallerService(self.identity, auth.authority.pin, 2 * auth.enrollments_per_minute)
         self.upgrades = UpgradeService(events, nodes, connections, self.allocations, self.installer)
-        self.topics = TopicBuilder(events, nodes, self.clusters, self.processes, self.usage, self.prices)
-        self.feed = Feed(lambda: nodes.cached, nodes.limits, self.topics.workload.count_tasks, self.topics.build)
+        self.topics = TopicBuilder(events, nodes, self.clusters, self.processes, self.usage, self.prices, self.jobs)
+        self.feed = Feed(lambda: nodes.cached, nodes.limits, self.topics.count_tasks, self.topics.build)
         self._tasks: list[asyncio.Task[None]] = []
 
     async def start(self) -> None:

@@ -26,6 +26,7 @@ from computemesh.driver.api.credits import (
 from computemesh.driver.api.events import AuditHandler, EventsHandler
 from computemesh.driver.api.feed import FeedSocket
 from computemesh.driver.api.install import InstallScriptHandler, UpgradeHandler, WheelHandler
+from computemesh.driver.api.job_details import JobActionHandler, JobDetailsHandler, JobTaskDetailsHandler
 from computemesh.driver.api.job_directory import JobDirectory
 from computemesh.driver.api.jobs import (
     CancelJobHandler,
@@ -78,6 +79,7 @@ from computemesh.driver.dashboard.endpoint import DashboardEndpoint, LoginLinkHa
 from computemesh.driver.dashboard.page import page_routes
 from computemesh.protocol.dashboard import (
     DETAIL_KINDS,
+    JOB_ACTIONS,
     LIBRARY_ACTIONS,
     OWNER_ACTIONS,
     STOP_CLUSTER,
@@ -105,7 +107,7 @@ def create_api_application(driver: Driver, endpoint: DashboardEndpoint | None) -
         (r"/v1/tokens/([^/]+)", TokenHandler, {}),
         (r"/v1/browser", LoginLinkHandler, {"events": events, "endpoint": endpoint}),
         (r"/v1/status", StatusHandler, {"versions": driver.versions, **clusters}),
-        (r"/v1/summary", ClusterSummaryHandler, {"nodes": nodes, "workload": driver.topics.workload}),
+        (r"/v1/summary", ClusterSummaryHandler, {"nodes": nodes, "topics": driver.topics}),
         (r"/v1/throughput", ThroughputHandler, {}),
         (r"/v1/agent", AgentSocket, {"events": events, "agents": driver.agents}),
         (r"/v1/nodes", NodesHandler, node_queries),
@@ -148,7 +150,7 @@ def create_api_application(driver: Driver, endpoint: DashboardEndpoint | None) -
         (r"/v1/credits/history", CreditHistoryHandler, jobs),
         (r"/v1/credits/grants", CreditGrantsHandler, jobs),
         (r"/v1/credits/settings", CreditSettingsHandler, jobs),
-        (r"/metrics", MetricsHandler, {"nodes": nodes, "clusters": driver.clusters, "usage": driver.usage}),
+        (r"/metrics", MetricsHandler, {"nodes": nodes, "usage": driver.usage, **clusters, **jobs}),
         (r"/install.sh", InstallScriptHandler, {"installer": driver.installer}),
         (r"/install/([\w.-]+)", WheelHandler, {"installer": driver.installer}),
         *_build_shared_routes(driver, "/v1", "/v1"),
@@ -178,6 +180,7 @@ def _build_shared_routes(driver: Driver, root: str, api_root: str) -> list[Route
     events, nodes = {"events": driver.events}, {"nodes": driver.nodes}
     clusters, processes = {"clusters": driver.clusters}, {"processes": driver.processes}
     libraries = {"environments": driver.environments, "libraries": driver.libraries}
+    jobs = {"jobs": driver.jobs}
     plots = clusters | {"tickets": DriverPlotTickets()}
     return [
         (rf"{root}/feed", FeedSocket, {"feed": driver.feed, **events}),
@@ -194,6 +197,9 @@ def _build_shared_routes(driver: Driver, root: str, api_root: str) -> list[Route
         (rf"{api_root}/{STOP_CLUSTER}", StopClusterHandler, clusters),
         (rf"{api_root}/({'|'.join(TASK_ACTIONS)})", TaskActionHandler, clusters | processes),
         (rf"{api_root}/({'|'.join(LIBRARY_ACTIONS)})", LibraryActionHandler, libraries),
+        (rf"{api_root}/({'|'.join(JOB_ACTIONS)})", JobActionHandler, jobs),
+        (rf"{api_root}/details/job", JobDetailsHandler, jobs),
+        (rf"{api_root}/details/job-task", JobTaskDetailsHandler, jobs),
         (rf"{api_root}/details/libraries", LibrariesHandler, libraries),
         (rf"{api_root}/details/node", NodeDetailsHandler, nodes),
         (rf"{api_root}/details/({'|'.join(DETAIL_KINDS)})", TaskDetailsHandler, clusters | processes),

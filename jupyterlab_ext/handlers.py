@@ -28,6 +28,7 @@ from computemesh.exceptions import ComputeMeshError, RequestRejectedError
 from computemesh.net.api_client import DriverClient
 from computemesh.protocol.dashboard import (
     DETAIL_KINDS,
+    JOB_ACTIONS,
     LIBRARY_ACTIONS,
     NODE_ACTIONS,
     OWNER_ACTIONS,
@@ -49,8 +50,8 @@ DRAIN_TIMEOUT = 600.0
 def to_driver_request(request: Mapping[str, Any]) -> tuple[str, dict[str, object]]:
     """Translate a dashboard request into a path and body for the driver's REST API.
 
-    The request has either ``action`` with a ``node``, task ``key`` or ``cluster``, or ``details`` with a ``name``.
-    Anything else is rejected with status 400, so the browser cannot reach other driver routes.
+    The request has either ``action`` with a ``node``, task ``key``, ``cluster`` or ``job``, or ``details`` with a
+    ``name``. Anything else is rejected with status 400, so the browser cannot reach other driver routes.
     """
     action, node, key, cluster, details, name = values = [
         request.get(field, "") for field in ("action", "node", "key", "cluster", "details", "name")
@@ -58,7 +59,10 @@ def to_driver_request(request: Mapping[str, Any]) -> tuple[str, dict[str, object
     if not all(isinstance(value, str) for value in values):
         raise RequestRejectedError("The fields action, node, key, cluster, details and name must be strings.", 400)
     if details in DETAIL_KINDS and name:
-        return f"/v1/details/{details}", {"name": name, "cluster": cluster}
+        selection = {field: request[field] for field in ("index", "state") if field in request}
+        return f"/v1/details/{details}", {"name": name, "cluster": cluster, **selection}
+    if action in JOB_ACTIONS:
+        return f"/v1/{action}", {"job": request.get("job")}
     if action in TASK_ACTIONS and key:
         return f"/v1/{action}", {"key": key, "cluster": cluster, **({"node": node} if action == "migrate" else {})}
     if action == STOP_CLUSTER and cluster:

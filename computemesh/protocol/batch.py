@@ -14,6 +14,8 @@ from enum import StrEnum
 from computemesh.models.batch import JobFile
 from computemesh.protocol.base import Message
 
+BATCH_CLUSTER_PREFIX = "batch:"
+"""Precedes a user's name where the user's batch tasks take the place of a cluster."""
 NO_LEASE_STATUS = 409
 """The HTTP status with which the driver refuses a node that holds no lease of a job."""
 

@@ -18,7 +18,7 @@ from computemesh.models.node import HarvestState, Health
 from computemesh.protocol.base import Message
 from computemesh.security.certificates import Role
 
-FEED_VERSION = 5
+FEED_VERSION = 6
 """Increment this when an older client could misread a message."""
 
 
@@ -108,8 +108,8 @@ class FeedNotice(Message, frozen=True, kw_only=True, tag="notice"):
 class Subscribe(Message, frozen=True, kw_only=True, tag="subscribe"):
     """Sent by a client to replace its topic subscriptions. Node updates need no subscription.
 
-    The topics are ``clusters``, ``jobs``, ``running``, ``failures``, ``savings``, ``savings-total`` and
-    ``node:<name>``.
+    The topics are ``clusters``, ``jobs``, ``running``, ``failures``, ``savings``, ``savings-total``,
+    ``credits`` and ``node:<name>``.
     """
 
     topics: tuple[str, ...] = ()
@@ -185,7 +185,9 @@ OWNER_ACTIONS = ("pause", "resume")
 TASK_ACTIONS = ("stop", "kill", "pause", "throttle", "resume", "migrate")
 STOP_CLUSTER = "stop-cluster"
 LIBRARY_ACTIONS = ("install-library", "uninstall-library")
-DETAIL_KINDS = ("task", "stage", "node", "libraries")  # Read-only queries, served at /v1/details/<kind>.
+JOB_ACTIONS = ("cancel-job", "retry-job")
+DETAIL_KINDS = ("task", "stage", "node", "libraries", "job", "job-task")
+"""Read-only queries, served at ``/v1/details/<kind>``."""
 
 
 def allowed_actions(role: Role) -> list[str]:

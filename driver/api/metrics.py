@@ -17,7 +17,9 @@ from computemesh.driver.api.operations import operation
 from computemesh.driver.clusters.service import ClusterService
 from computemesh.driver.dashboard.queries import Query
 from computemesh.driver.dashboard.responses import Metrics
+from computemesh.driver.jobs.service import JobService
 from computemesh.driver.nodes.service import NodeService
+from computemesh.models.batch import TaskCounts
 from computemesh.models.clusters import ClusterPhase
 from computemesh.models.node import HarvestState, Health, Node
 from computemesh.placement.filters import unschedulable_reasons
@@ -52,6 +54,7 @@ class MetricsHandler(ApiHandler):
     nodes: NodeService
     clusters: ClusterService
     usage: UsageStore
+    jobs: JobService
 
     @operation(produces=("text/plain",))
     async def get(self) -> None:
@@ -64,6 +67,7 @@ class MetricsHandler(ApiHandler):
             [cluster.describe().phase for cluster in clusters],
             self.usage.total,
             self.clusters.scheduler_starts,
+            [job.counts for job in self.jobs.dispatcher.queue.state.jobs.values()],
         )
         self.set_header("content-type", "text/plain; version=0.0.4; charset=utf-8")
         self.finish(render_metrics(mesh, DaskCollector({cluster.id: metrics.text for cluster, metrics in texts})))
@@ -111,6 +115,8 @@ class MeshCollector(Collector):
     phases: Sequence[ClusterPhase]
     usage: Usage
     scheduler_starts: int
+    batch_jobs: Sequence[TaskCounts] = ()
+    """The tasks of each unfinished batch job."""
 
     def collect(self) -> Iterator[Metric]:
         """Yield all metrics."""
@@ -120,6 +126,11 @@ class MeshCollector(Collector):
         # `harvest` is the node's sharing state (see `HarvestState`).
         yield _count("nodes", "harvest", [node.harvest for node in online], HarvestState)
         yield _count("clusters", "phase", self.phases, ClusterPhase)
+        yield GaugeMetricFamily("computemesh_batch_jobs", "Unfinished batch jobs", value=len(self.batch_jobs))
+        tasks = GaugeMetricFamily("computemesh_batch_tasks", "Unfinished batch tasks by state", labels=["state"])
+        tasks.add_metric(["pending"], sum(counts.pending for counts in self.batch_jobs))
+        tasks.add_metric(["running"], sum(counts.running for counts in self.batch_jobs))
+        yield tasks
         for name, description, capacity in (
             ("cores_available", "Cores available to the mesh", sum(info.cores for info in available)),
             ("memory_available_bytes", "Memory available to the mesh", sum(info.ram for info in available)),

@@ -9,7 +9,7 @@ from msgspec import Meta
 from computemesh.driver.api.base import MAX_BODY_SIZE, MEMBER_ROLES, ApiHandler
 from computemesh.driver.api.operations import BINARY, operation
 from computemesh.driver.clusters.service import ClusterService
-from computemesh.driver.dashboard.workload import Workload
+from computemesh.driver.dashboard.topics import TopicBuilder
 from computemesh.driver.nodes.service import NodeService
 from computemesh.net.api_client import DriverStatus, Versions
 from computemesh.placement.filters import unschedulable_reasons
@@ -33,13 +33,13 @@ class ClusterSummaryHandler(ApiHandler):
     """``/v1/summary``."""
 
     nodes: NodeService
-    workload: Workload
+    topics: TopicBuilder
 
     @operation()
     async def get(self) -> dict[str, int]:
         """Return the number of available nodes and of the caller's running tasks."""
         available = sum(not unschedulable_reasons(node, self.nodes.limits) for node in self.nodes.get_all())
-        counts = await self.workload.count_tasks(self.peer.name)
+        counts = await self.topics.count_tasks(self.peer.name)
         return {"available": available, "running": sum(counts.running.values())}
 
 

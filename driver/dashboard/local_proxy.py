@@ -35,6 +35,7 @@ from computemesh.exceptions import ConfigurationError, RequestRejectedError
 from computemesh.net.api_client import DriverClient
 from computemesh.protocol.dashboard import (
     DETAIL_KINDS,
+    JOB_ACTIONS,
     LIBRARY_ACTIONS,
     NODE_ACTIONS,
     OWNER_ACTIONS,
@@ -149,7 +150,7 @@ def create_application(home: Path | None, upstream: FeedClient, sessions: Sessio
     plots = {"home": home, "tickets": PlotTickets[str]()}
     action_route = (
         rf"/ui/v1/(?:nodes/[^/]+/(?:{'|'.join((*NODE_ACTIONS, *OWNER_ACTIONS))})|{'|'.join(TASK_ACTIONS)}"
-        rf"|{STOP_CLUSTER}|{'|'.join(LIBRARY_ACTIONS)}|details/(?:{'|'.join(DETAIL_KINDS)}))"
+        rf"|{STOP_CLUSTER}|{'|'.join(LIBRARY_ACTIONS + JOB_ACTIONS)}|details/(?:{'|'.join(DETAIL_KINDS)}))"
     )
     app.add_handlers(
         r"(?:127\.0\.0\.1|localhost)",

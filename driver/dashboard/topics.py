@@ -1,4 +1,4 @@
-"""Optional topics of the dashboard feed: clusters, jobs, running tasks, failures, savings and node details.
+"""Optional topics of the dashboard feed: clusters, jobs, running tasks, failures, savings, credits and node details.
 
 A topic is built for one user, and has details of only that user's clusters. A `user` of None is an administrator.
 """
@@ -14,7 +14,10 @@ from typing import Any
 from computemesh.driver.accounting.savings import DAY_SECONDS, Prices, compute_daily_savings, summarize
 from computemesh.driver.accounting.usage import UsageStore
 from computemesh.driver.clusters.service import ClusterService
+from computemesh.driver.dashboard import batch
+from computemesh.driver.dashboard.feed import TaskCounts
 from computemesh.driver.dashboard.workload import Workload, describe_allocations, describe_cluster
+from computemesh.driver.jobs.service import JobService
 from computemesh.driver.nodes.history import HistoryPoint, SampleHistory
 from computemesh.driver.nodes.processes import ProcessService, list_other_processes
 from computemesh.driver.nodes.service import NodeService
@@ -22,6 +25,7 @@ from computemesh.driver.state.event_kinds import SCHEDULER_EVENTS
 from computemesh.driver.state.event_log import EventLog
 from computemesh.driver.state.model import JournalRecord
 from computemesh.exceptions import RequestRejectedError
+from computemesh.protocol.batch import BATCH_CLUSTER_PREFIX
 
 MAX_PLOT_POINTS = 120
 BUCKET_WIDTHS = (2, 5, 10, 30, 60, 120, 300)
@@ -51,13 +55,19 @@ class TopicBuilder:
         processes: ProcessService,
         usage: UsageStore,
         prices: Prices,
+        jobs: JobService,
     ) -> None:
+        self._jobs = jobs
         self._events, self._nodes, self._clusters = events, nodes, clusters
         self.workload = Workload(clusters, processes)
         self._processes, self._usage, self._prices = processes, usage, prices
         self._savings: dict[str, Any] = {}
         self._refreshed_at = 0.0
         self._refresh: asyncio.Task[dict[str, Any]] | None = None
+
+    async def count_tasks(self, user: str | None = None) -> TaskCounts:
+        """Return the numbers of running and waiting tasks of clusters and batch jobs."""
+        return batch.add_batch_tasks(await self.workload.count_tasks(user), self._jobs.dispatcher.queue.state, user)
 
     async def build(self, topic: str, user: str | None) -> dict[str, Any]:
         """Return the current data of a topic, as `user` may see it.
@@ -71,9 +81,12 @@ class TopicBuilder:
             case "clusters":
                 return {"clusters": [describe_cluster(cluster.describe(), user) for cluster in self._clusters.list()]}
             case "jobs":
-                return await self.workload.list_jobs(user)
+                return await self.workload.list_jobs(user) | await batch.list_batch_jobs(self._jobs, user)
             case "running":
-                return await self.workload.list_running(user)
+                running = await self.workload.list_running(user)
+                return running | batch.list_running_tasks(self._jobs, user, self._processes.watch)
+            case "credits":
+                return await batch.describe_credits(self._jobs, user)
             case "failures":
                 return await self.workload.list_failure_groups(user)
             case "savings":
@@ -93,12 +106,15 @@ class TopicBuilder:
         )
         processes, own = self._processes.watch(name), {cluster.id for cluster in self._clusters.list(user)}
         events = [event for event in self._events.newest(MAX_NODE_EVENTS, name) if is_visible(event, user, own)]
-        visible_processes = [process for process in processes if user is None or process.cluster in {"", *own}]
+        # The row of a batch task includes all its processes.
+        others = [process for process in processes if not process.cluster.startswith(BATCH_CLUSTER_PREFIX)]
+        visible_processes = [process for process in others if user is None or process.cluster in {"", *own}]
         return {
             **build_node_page(node, history, events),
             "allocations": describe_allocations(self._clusters.list(), name, processes),
             "failures": failures[:MAX_NODE_FAILURES],
             "tasks": running["tasks"],
+            "batch_tasks": batch.list_node_tasks(self._jobs, user, name, processes),
             "processes": list_other_processes(visible_processes, running["tasks"]),
         }
 

@@ -17,8 +17,12 @@ from computemesh.driver.dashboard.responses import (
     MAX_ROWS,
     FailureGroups,
     Failures,
+    Job,
     Jobs,
+    NamedJob,
+    NamedJobs,
     RunningTasks,
+    StateCounts,
     TaskTotals,
     stamp,
 )
@@ -57,14 +61,22 @@ class Workload:
     async def list_jobs(self, user: str | None) -> dict[str, Any]:
         """Return the unfinished jobs and then the finished ones, each newest first."""
         clusters = self._clusters.list(user)
-        responses, get_title = await asyncio.gather(
-            self._cache.collect(clusters, Query("stages", Jobs)), self._fetch_titles(clusters)
+        responses, get_title, named = await asyncio.gather(
+            self._cache.collect(clusters, Query("stages", Jobs)),
+            self._fetch_titles(clusters),
+            self._cache.collect(clusters, Query("named-jobs", NamedJobs)),
         )
         jobs = take_evenly(([(cluster, job) for job in response.jobs] for cluster, response in responses), MAX_JOBS)
         jobs.sort(key=lambda pair: (pair[1].tasks.running + pair[1].tasks.waiting <= 0, -pair[1].start_time))
         rows = [{**stamp(cluster, job), "title": get_title(cluster, job.id)} for cluster, job in jobs]
         total = sum(len(response.jobs) + response.omitted for _, response in responses)
-        return {"jobs": rows, "omitted": total - len(rows)}
+        # The row of a cell shows only one of the named jobs that the cell has submitted, and old cells have no row.
+        shown = {(row["cluster"], row["title"].partition(": ")[0]) for row in rows if row["expires"] is not None}
+        groups = [
+            [(cluster, job) for job in reply.jobs if (cluster.id, job.name) not in shown] for cluster, reply in named
+        ]
+        rows += [_describe_named_job(cluster, job) for cluster, job in take_evenly(groups, MAX_JOBS)]
+        return {"jobs": rows, "omitted": total + sum(map(len, groups)) - len(rows)}
 
     async def _fetch_titles(self, clusters: Sequence[Cluster]) -> Callable[[Cluster, str], str]:
         """Return a function that looks up the title of a job by its cluster and ID."""
@@ -107,6 +119,12 @@ class Workload:
         )
         rows = [stamp(cluster, failure) for cluster, failure in take_evenly(groups, MAX_ROWS)]
         return sorted(rows, key=itemgetter("time"), reverse=True)
+
+
+def _describe_named_job(cluster: Cluster, job: NamedJob) -> dict[str, Any]:
+    counts = StateCounts(job.pending, job.running, job.succeeded, job.failed, job.cancelled)
+    row = stamp(cluster, Job(f"named {job.name}", job.created_at, job.expires_at, counts, [], 0))
+    return {**row, "title": f"{job.name}: {job.title}", "seconds": None}
 
 
 def take_evenly(groups: Iterable[Sequence[T]], limit: int) -> list[T]:

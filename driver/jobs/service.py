@@ -104,10 +104,11 @@ class JobService:
         self._record("job-submitted", f"{user} submitted {job} with {len(costs)} tasks", job, user)
         return Submission(await self._describe(user, job), created=True)
 
-    async def list_jobs(self, user: str | None, count: int) -> list[JobInfo]:
-        """Return the newest jobs of a user, or of all users."""
+    async def list_jobs(self, user: str | None, count: int, explained: int = 0) -> list[JobInfo]:
+        """Return the newest jobs of a user, or of all users. The first `explained` waiting jobs get their reason."""
         jobs = await self.read(partial(queries.list_jobs, user=user, count=count))
-        return [self._complete(job, explain=False) for job in jobs]
+        waiting = [job.id for job in jobs if job.counts.pending and not job.counts.running][:explained]
+        return [self._complete(job, explain=job.id in waiting) for job in jobs]
 
     async def get(self, peer: Peer, reference: str, manage: bool = False) -> JobInfo:
         """Return a job of `peer` by ID or name. With `manage`, an administrator can get any job by ID."""

@@ -17,7 +17,15 @@ from computemesh.node_agent.batch.job import LocalJob, NodeServices
 from computemesh.placement.filters import allowlist_violation
 from computemesh.policy.model import Policy
 from computemesh.protocol.base import Message
-from computemesh.protocol.batch import BatchCommand, ClaimTasks, EndLeases, Outcome, StartTask, TaskFinished
+from computemesh.protocol.batch import (
+    BATCH_CLUSTER_PREFIX,
+    BatchCommand,
+    ClaimTasks,
+    EndLeases,
+    Outcome,
+    StartTask,
+    TaskFinished,
+)
 from computemesh.security.credentials import Identity
 
 JOB_IDLE_TIMEOUT = 30.0
@@ -41,7 +49,7 @@ class BatchAllocation:
     """Batch tasks cannot migrate, so their preemption takes no time."""
 
     def __init__(self, user: str, manager: BatchManager) -> None:
-        self.user, self.cluster, self._manager = user, f"batch:{user}", manager
+        self.user, self.cluster, self._manager = user, BATCH_CLUSTER_PREFIX + user, manager
         self.granted = self.slots = 0
         self.attempts: dict[str, Attempt] = {}
         """By lease, oldest first."""

@@ -199,6 +199,11 @@ class ProcessExplorer:
             task_keys |= {pid: key[:MAX_KEY_LENGTH] for key, pid in self._resolve_task_pids(allocation)}
             duty_cycles |= tree.throttle.task_fractions | dict.fromkeys(tree.external.get_paused(), 0.0)
             clusters |= dict.fromkeys(tree.get_roots(), allocation.cluster)
+        for share in self._allocations.batch.allocations.values():
+            for attempt in share.attempts.values():
+                if attempt.pid is not None:
+                    clusters[attempt.pid] = share.cluster
+                    task_keys[attempt.pid] = f"{attempt.task.job} {attempt.task.index}"
         infos = build_process_list(
             members,
             details,

@@ -16,6 +16,8 @@ from computemesh.jupyterlab_ext.handlers import to_driver_request
         ({"action": "stop", "key": "sum-1", "cluster": "a"}, "/v1/stop", {"key": "sum-1", "cluster": "a"}),
         ({"action": "migrate", "key": "sum-1"}, "/v1/migrate", {"key": "sum-1", "node": "", "cluster": ""}),
         ({"action": "stop-cluster", "cluster": "a"}, "/v1/stop-cluster", {"cluster": "a"}),
+        ({"action": "retry-job", "job": "job-1"}, "/v1/retry-job", {"job": "job-1"}),
+        ({"details": "job", "name": "j", "index": 25}, "/v1/details/job", {"name": "j", "cluster": "", "index": 25}),
         ({"details": "stage", "name": "1 x", "cluster": "a"}, "/v1/details/stage", {"name": "1 x", "cluster": "a"}),
     ],
 )

@@ -18,6 +18,7 @@ from computemesh.dashboard.bokeh_proxy import (
 from computemesh.driver.accounting.usage import Usage
 from computemesh.driver.api import metrics, plots, tasks
 from computemesh.driver.api.base import ApiHandler
+from computemesh.driver.jobs.queue import QueueState
 from computemesh.exceptions import AuthenticationError, RequestRejectedError
 from computemesh.security.certificates import Peer, Role
 from tests.driver.dashboard.fakes import FakeCluster, FakeClusters, make_failure
@@ -39,6 +40,7 @@ class Api:
         services = {
             "auth": self.auth, "clusters": self.clusters, "processes": self.processes, "tickets": PlotTickets(),
             "nodes": SimpleNamespace(get_all=list), "usage": SimpleNamespace(total=Usage()),
+            "jobs": SimpleNamespace(dispatcher=SimpleNamespace(queue=SimpleNamespace(state=QueueState()))),
             "events": SimpleNamespace(subscribe=lambda callback: None),
         }  # fmt: skip
         routes = {

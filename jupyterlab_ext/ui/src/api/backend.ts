@@ -15,11 +15,19 @@ export type Action =
   | 'resume'
   | 'migrate'
   | 'stop-cluster'
+  | 'cancel-job'
+  | 'retry-job'
   | 'install-library'
   | 'uninstall-library';
 
 /** See details.ts for the response types. */
-export type DetailKind = 'task' | 'stage' | 'node' | 'libraries';
+export type DetailKind = 'task' | 'stage' | 'node' | 'libraries' | 'job' | 'job-task';
+
+/** Selects the task `index` of a batch job, or the page that starts there and has only tasks in `state`. */
+export interface TaskSelection {
+  readonly index?: number;
+  readonly state?: string | null;
+}
 
 /** Targets the task `key` in `cluster`, or else `cluster`, or else `node`. Only a node's owner may pause or resume it. */
 export interface ActionRequest {
@@ -27,6 +35,8 @@ export interface ActionRequest {
   readonly node?: string;
   readonly key?: string;
   readonly cluster?: string;
+  /** The ID of a batch job, for a job action. */
+  readonly job?: string;
   readonly site?: string;
   readonly pools?: readonly string[];
   /** Requirements for a library action. It applies to `pools` and `nodes`, or else to all nodes. */
@@ -67,5 +77,5 @@ export interface Backend {
   /** Open a plot in its own tab, if the backend supports that. */
   readonly openPlot?: (plot: Plot) => void;
   runAction(request: ActionRequest): Promise<void>;
-  getDetails(kind: DetailKind, name: string, cluster: string): Promise<unknown>;
+  getDetails(kind: DetailKind, name: string, cluster: string, selection: TaskSelection): Promise<unknown>;
 }

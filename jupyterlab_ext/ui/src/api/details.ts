@@ -1,6 +1,6 @@
-/** Response types of `/v1/details/<kind>`. See tasks.py and nodes.py in driver/api/. */
+/** Response types of `/v1/details/<kind>`. See tasks.py, job_details.py and nodes.py in driver/api/. */
 
-import type { RunningTask } from './topics';
+import type { BatchJob, BatchState, RunningTask } from './topics';
 
 /** One attempt to run a task. Times are in seconds and memory is in bytes. Unmeasured values are null. */
 export interface Attempt {
@@ -95,7 +95,27 @@ export interface Libraries {
   }[];
 }
 
+/** A task of a batch job. A text that ends with an ellipsis was shortened. */
+export interface BatchTask {
+  readonly index: number;
+  readonly state: BatchState;
+  readonly attempts: number;
+  readonly node: string;
+  readonly seconds: number | null;
+  readonly payload: string;
+  readonly result: string;
+  readonly error: string;
+}
+
+export interface JobDetails {
+  readonly job: BatchJob;
+  /** Null for the job of another user. `next` is the index at which the following page starts. */
+  readonly page: { readonly tasks: readonly BatchTask[]; readonly next: number | null } | null;
+}
+
 export interface DetailsByKind {
+  readonly job: JobDetails;
+  readonly 'job-task': { readonly task: BatchTask; readonly log: string };
   readonly task: TaskDetails;
   readonly stage: StageDetails;
   readonly node: MachineDetails;

@@ -75,8 +75,8 @@ export interface Job {
   readonly user: string;
   readonly title: string;
   readonly start_time: number;
-  /** Until now, or until the last task ended. */
-  readonly seconds: number;
+  /** Until now, or until the last task ended. Null if unknown. */
+  readonly seconds: number | null;
   /** When the results of a detached job (one that outlives its client) expire. Null for other jobs. */
   readonly expires: number | null;
   readonly tasks: TaskCounts;
@@ -84,6 +84,62 @@ export interface Job {
   readonly stages: readonly Stage[];
   readonly omitted: number; // The number of stages left out to limit the message size.
 }
+
+export type BatchState = 'pending' | 'running' | 'succeeded' | 'failed' | 'cancelled';
+
+/** See `JobInfo` in computemesh/models/batch.py. */
+export interface BatchJob {
+  readonly id: string;
+  readonly user: string;
+  readonly name: string;
+  readonly kind: string;
+  readonly description: string;
+  readonly counts: Readonly<Record<BatchState, number>>;
+  readonly created_at: number;
+  readonly finished_at: number | null;
+  readonly expires_at: number | null;
+  readonly error: string;
+  readonly waiting_reason: string;
+}
+
+/** A task of another user has an empty `job` and no `index`. */
+export interface RunningBatchTask {
+  readonly user: string;
+  readonly job: string;
+  readonly index: number | null;
+  readonly executor: string;
+  readonly image?: string | null;
+  readonly cpu: number | null;
+  readonly memory: number | null;
+  readonly node: string;
+  readonly seconds: number;
+}
+
+/** See computemesh/models/credits.py. */
+export interface Transfer {
+  readonly sequence: number;
+  readonly time: number;
+  readonly kind: 'grant' | 'reserve' | 'refund' | 'payout' | 'fee';
+  /** Empty if another user paid. */
+  readonly source: string;
+  readonly destination: string;
+  readonly amount: number;
+  readonly job: string;
+  readonly task: number | null;
+  readonly note: string;
+}
+
+export interface Credits {
+  readonly settings: { readonly enabled: boolean; readonly price: number; readonly payout: number };
+  /** Null for an administrator, who gets all accounts. */
+  readonly user: string | null;
+  readonly accounts: readonly ({ readonly name: string } & Readonly<Record<CreditTotal, number>>)[];
+  /** Newest first. `more` says whether there are older ones. */
+  readonly transfers: readonly Transfer[];
+  readonly more: boolean;
+}
+
+export type CreditTotal = 'balance' | 'reserved' | 'spent' | 'earned';
 
 export interface RunningTask extends TaskId {
   readonly name: string;
@@ -193,6 +249,7 @@ export interface NodeStatus {
   /** Decaying counts of availability periods that ended cleanly or abruptly. */
   readonly reliability: { readonly clean_exits: number; readonly failures: number };
   readonly tasks: readonly RunningTask[];
+  readonly batch_tasks: readonly RunningBatchTask[];
   readonly allocations: readonly Allocation[];
   readonly processes: readonly NodeProcess[];
   readonly failures: readonly Failure[];
@@ -201,8 +258,19 @@ export interface NodeStatus {
 
 export interface TopicData {
   readonly clusters: { readonly clusters: readonly Cluster[] };
-  readonly jobs: { readonly jobs: readonly Job[]; readonly omitted: number };
-  readonly running: { readonly tasks: readonly RunningTask[]; readonly omitted: number };
+  readonly jobs: {
+    readonly jobs: readonly Job[];
+    readonly omitted: number;
+    readonly batch_jobs: readonly (BatchJob & { readonly seconds: number })[];
+    readonly more_batch_jobs: boolean;
+  };
+  readonly credits: Credits;
+  readonly running: {
+    readonly tasks: readonly RunningTask[];
+    readonly omitted: number;
+    readonly batch_tasks: readonly RunningBatchTask[];
+    readonly omitted_batch_tasks: number;
+  };
   readonly failures: { readonly groups: readonly FailureGroup[]; readonly omitted: number };
   readonly savings: {
     readonly days: number;

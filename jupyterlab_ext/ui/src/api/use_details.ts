@@ -1,6 +1,6 @@
 import * as React from 'react';
 
-import type { Backend } from './backend';
+import type { Backend, TaskSelection } from './backend';
 import type { DetailsByKind } from './details';
 
 const POLL_INTERVAL_MS = 2000;
@@ -17,16 +17,18 @@ export function useDetails<Kind extends keyof DetailsByKind>(
   kind: Kind,
   name: string,
   container: React.RefObject<HTMLElement>,
-  cluster = ''
+  cluster = '',
+  selection: TaskSelection = {}
 ): QueryResult<DetailsByKind[Kind]> {
   const [result, setResult] = React.useState<QueryResult<DetailsByKind[Kind]>>({ data: null, error: null });
+  const selectionKey = JSON.stringify(selection);
   React.useEffect(() => {
     let active = true;
     let timer = 0;
     const poll = async () => {
       // An element in a hidden panel has no client rects.
       if (!document.hidden && container.current?.getClientRects().length) {
-        const update = await backend.getDetails(kind, name, cluster).then(
+        const update = await backend.getDetails(kind, name, cluster, selection).then(
           data => ({ data: data as DetailsByKind[Kind], error: null }),
           (failure: Error) => ({ error: failure.message })
         );
@@ -43,6 +45,6 @@ export function useDetails<Kind extends keyof DetailsByKind>(
       active = false;
       window.clearTimeout(timer);
     };
-  }, [backend, kind, name, container, cluster]);
+  }, [backend, kind, name, container, cluster, selectionKey]);
   return result;
 }

@@ -1,4 +1,4 @@
-/** A navigation stack of node and task detail pages. */
+/** A navigation stack of node, task and batch job detail pages. */
 
 import * as React from 'react';
 
@@ -8,9 +8,9 @@ import type { TaskId } from '../api/topics';
 import { ErrorBoundary } from './error_boundary';
 
 export interface Route {
-  readonly kind: 'node' | 'task';
+  readonly kind: 'node' | 'task' | 'job';
   readonly name: string;
-  /** The cluster of a task. Empty for a node. */
+  /** The cluster of a task. Empty for other pages. */
   readonly cluster: string;
 }
 
@@ -19,6 +19,7 @@ export interface Navigation {
   readonly route: Route | null;
   readonly openNode: (name: string) => void;
   readonly openTask: (task: TaskId) => void;
+  readonly openJob: (id: string) => void;
   readonly back: () => void;
   /** Clear the stack. */
   readonly close: () => void;
@@ -31,6 +32,8 @@ export function useNavigation(): Navigation {
       route: stack[stack.length - 1] ?? null,
       openNode: name => setStack(previous => [...previous, { kind: 'node', name, cluster: '' }]),
       openTask: ({ key, cluster }) => setStack(previous => [...previous, { kind: 'task', name: key, cluster }]),
+      // The job list stays visible in the wide layout, so one job's page replaces another's.
+      openJob: name => setStack(previous => [...previous.filter(({ kind }) => kind !== 'job'), { kind: 'job', name, cluster: '' }]),
       back: () => setStack(previous => previous.slice(0, -1)),
       close: () => setStack([])
     }),

@@ -3,7 +3,7 @@
 import { URLExt } from '@jupyterlab/coreutils';
 import { ServerConnection } from '@jupyterlab/services';
 
-import type { ActionRequest, Backend, DetailKind, Plot, PlotList, User } from '../api/backend';
+import type { ActionRequest, Backend, DetailKind, Plot, PlotList, TaskSelection, User } from '../api/backend';
 import { notice, Notice } from '../api/feed';
 
 const DENIED_STATUSES = [401, 403];
@@ -46,8 +46,8 @@ export class LabBackend implements Backend {
     await this._fetchJson('actions', request);
   }
 
-  async getDetails(kind: DetailKind, name: string, cluster: string): Promise<unknown> {
-    return this._fetchJson('actions', { details: kind, name, cluster });
+  async getDetails(kind: DetailKind, name: string, cluster: string, selection: TaskSelection): Promise<unknown> {
+    return this._fetchJson('actions', { details: kind, name, cluster, ...selection });
   }
 
   async listPlots(cluster: string): Promise<PlotList> {

@@ -1,13 +1,17 @@
 import * as React from 'react';
 
 import type { PageProps, Route } from '../components/navigation';
+import { JobPage } from '../views/jobs/details';
 import { NodePage } from '../views/nodes/details';
 import { TaskPage } from '../views/tasks/details';
 
-/** The node or task page for a route. */
+/** The node, task or batch job page for a route. */
 export function DetailsPage(props: PageProps & { route: Route }): React.ReactElement {
   const { route } = props;
   const { kind, name, cluster } = route;
+  if (kind === 'job') {
+    return <JobPage key={name} {...props} id={name} />;
+  }
   return kind === 'node' ? (
     <NodePage key={name} {...props} name={name} />
   ) : (

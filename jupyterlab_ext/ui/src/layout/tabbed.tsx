@@ -7,6 +7,7 @@ import type { MeshState } from '../api/feed';
 import { ErrorBoundary } from '../components/error_boundary';
 import { getRouteTopics, useNavigation } from '../components/navigation';
 import { ClustersView } from '../views/clusters';
+import { CreditsView } from '../views/credits';
 import { PlotPage, PlotsView } from '../views/dask_plots';
 import { FailuresView } from '../views/failures';
 import { JobsView } from '../views/jobs/list';
@@ -25,6 +26,7 @@ const TABS = {
   libraries: 'Libraries',
   failures: 'Failures',
   savings: 'Savings',
+  credits: 'Credits',
   plots: 'Plots'
 } as const;
 type Tab = keyof typeof TABS;
@@ -37,6 +39,7 @@ const TOPICS: Record<Tab, readonly string[]> = {
   libraries: [],
   failures: ['failures'],
   savings: ['savings'],
+  credits: ['credits'],
   plots: ['clusters']
 };
 
@@ -55,7 +58,7 @@ export function TabbedLayout(props: LayoutProps): React.ReactElement {
   const [tab, setTab] = React.useState<Tab>('nodes');
   const [plot, setPlot] = React.useState<Plot | null>(null);
   const navigation = useNavigation();
-  const { route, openNode, openTask } = navigation;
+  const { route, openNode, openTask, openJob } = navigation;
   const container = useStageFocus(props.focusRequest, () => {
     navigation.close();
     setTab('jobs');
@@ -76,13 +79,14 @@ export function TabbedLayout(props: LayoutProps): React.ReactElement {
             <NodesView nodes={mesh.nodes} initialView={props.sidebar ? 'map' : 'table'} onOpen={openNode} />
           ) : null}
           {tab === 'jobs' ? (
-            <JobsView mesh={mesh} backend={backend} focusRequest={props.focusRequest} onOpenTask={openTask} />
+            <JobsView mesh={mesh} backend={backend} focusRequest={props.focusRequest} onOpenTask={openTask} onOpenJob={openJob} />
           ) : null}
-          {tab === 'tasks' ? <TasksView mesh={mesh} onOpenTask={openTask} /> : null}
+          {tab === 'tasks' ? <TasksView mesh={mesh} onOpenTask={openTask} onOpenJob={openJob} /> : null}
           {tab === 'clusters' ? <ClustersView mesh={mesh} backend={backend} /> : null}
           {tab === 'libraries' ? <LibrariesView backend={backend} allowedActions={props.allowedActions} /> : null}
           {tab === 'failures' ? <FailuresView mesh={mesh} onOpenTask={openTask} /> : null}
           {tab === 'savings' ? <SavingsView mesh={mesh} /> : null}
+          {tab === 'credits' ? <CreditsView mesh={mesh} /> : null}
           {tab === 'plots' ? <PlotsView mesh={mesh} backend={backend} onOpen={backend.openPlot ?? setPlot} /> : null}
         </ErrorBoundary>
       </div>

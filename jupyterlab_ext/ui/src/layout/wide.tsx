@@ -6,6 +6,7 @@ import type { Plot } from '../api/backend';
 import { ErrorBoundary } from '../components/error_boundary';
 import { getRouteTopics, PageFrame, useNavigation } from '../components/navigation';
 import { ClustersView } from '../views/clusters';
+import { CreditsView } from '../views/credits';
 import { PlotPage, PlotsView } from '../views/dask_plots';
 import { FailuresView } from '../views/failures';
 import { JobsView } from '../views/jobs/list';
@@ -17,17 +18,18 @@ import { DetailsPage } from './details_page';
 import type { LayoutProps } from './tabbed';
 
 const TOPICS = ['clusters', 'jobs', 'running', 'failures'];
-const PAGES = ['Libraries and environments', 'Savings', 'Dask plots'] as const;
+const PAGES = ['Libraries and environments', 'Savings', 'Credits', 'Dask plots'] as const;
 type Page = (typeof PAGES)[number];
+const PAGE_TOPICS: Partial<Record<Page, readonly string[]>> = { Savings: ['savings'], Credits: ['credits'] };
 
 export function WideLayout(props: LayoutProps): React.ReactElement {
   const { mesh, setTopics, backend } = props;
   const [plot, setPlot] = React.useState<Plot | null>(null);
   const [page, setPage] = React.useState<Page | null>(null);
   const navigation = useNavigation();
-  const { route, openNode, openTask } = navigation;
+  const { route, openNode, openTask, openJob } = navigation;
   React.useEffect(
-    () => setTopics([...TOPICS, ...(page === 'Savings' ? ['savings'] : []), ...getRouteTopics(route)]),
+    () => setTopics([...TOPICS, ...((page && PAGE_TOPICS[page]) ?? []), ...getRouteTopics(route)]),
     [setTopics, page, route]
   );
   if (plot !== null) {
@@ -38,6 +40,8 @@ export function WideLayout(props: LayoutProps): React.ReactElement {
       <PageFrame name={page} onClose={() => setPage(null)}>
         {page === 'Savings' ? (
           <SavingsView mesh={mesh} />
+        ) : page === 'Credits' ? (
+          <CreditsView mesh={mesh} />
         ) : page === 'Dask plots' ? (
           <PlotsView mesh={mesh} backend={backend} onOpen={backend.openPlot ?? setPlot} />
         ) : (
@@ -65,13 +69,13 @@ export function WideLayout(props: LayoutProps): React.ReactElement {
       </div>
       <div className="jp-Mesh-view jp-Mesh-main">
         <Column title="Jobs">
-          <JobsView mesh={mesh} backend={backend} onOpenTask={openTask} />
+          <JobsView mesh={mesh} backend={backend} onOpenTask={openTask} onOpenJob={openJob} />
         </Column>
       </div>
       {route === null ? (
         <div className="jp-Mesh-view">
           <Column title="Tasks">
-            <TasksView mesh={mesh} onOpenTask={openTask} />
+            <TasksView mesh={mesh} onOpenTask={openTask} onOpenJob={openJob} />
           </Column>
           <Column title="Failures">
             <FailuresView mesh={mesh} onOpenTask={openTask} />

@@ -1,6 +1,6 @@
 /** The backend of the standalone dashboard. It authenticates with a session cookie. */
 
-import type { ActionRequest, Backend, DetailKind, PlotList, User } from '../api/backend';
+import type { ActionRequest, Backend, DetailKind, PlotList, TaskSelection, User } from '../api/backend';
 import { notice, Notice } from '../api/feed';
 
 /** Exchange the one-time secret in the URL fragment, if any, for a session cookie. */
@@ -47,7 +47,7 @@ export class StandaloneBackend implements Backend {
 
   async runAction(request: ActionRequest): Promise<void> {
     const { action, node = '', key, cluster, ...options } = request;
-    if (options.packages) {
+    if (options.packages || options.job) {
       await fetchJson(`v1/${action}`, options);
       return;
     }
@@ -58,8 +58,8 @@ export class StandaloneBackend implements Backend {
       : fetchJson(`v1/nodes/${encodeURIComponent(node)}/${action}`, body));
   }
 
-  async getDetails(kind: DetailKind, name: string, cluster: string): Promise<unknown> {
-    return fetchJson(`v1/details/${kind}`, { name, cluster });
+  async getDetails(kind: DetailKind, name: string, cluster: string, selection: TaskSelection): Promise<unknown> {
+    return fetchJson(`v1/details/${kind}`, { name, cluster, ...selection });
   }
 }
 

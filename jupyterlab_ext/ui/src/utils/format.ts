@@ -66,6 +66,16 @@ export function formatDate(seconds: number): string {
   return new Date(1000 * seconds).toLocaleDateString();
 }
 
+/** Format a Unix timestamp as a local date and time. */
+export function formatDateTime(seconds: number): string {
+  return new Date(1000 * seconds).toLocaleString();
+}
+
+/** Format a Unix timestamp as a local time if it is today, and otherwise as a local date. */
+export function formatRecent(seconds: number): string {
+  return formatDate(seconds) === formatDate(Date.now() / 1000) ? formatTime(seconds) : formatDate(seconds);
+}
+
 /** Format an amount of money. An invalid currency code is appended unchanged. */
 export function formatMoney(amount: number, currency: string): string {
   try {

@@ -14,7 +14,7 @@ export function FailuresView(props: { mesh: MeshState; onOpenTask: (task: TaskId
     return <Placeholder error={error} />;
   }
   if (data.groups.length === 0) {
-    return <p className="jp-Mesh-empty">No failures in the running clusters.</p>;
+    return <p className="jp-Mesh-empty">No failures in the running clusters. Failed batch tasks are on their job’s page.</p>;
   }
   return (
     <div className="jp-Mesh-scroll" role="region" aria-label="Failures" tabIndex={0}>

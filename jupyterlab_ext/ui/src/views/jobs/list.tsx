@@ -1,27 +1,21 @@
-/** The Jobs view: a table with a filter. A job expands to show its stages. */
+/** The Jobs view: a table with a filter. A Dask job expands to show its stages, and a batch job has a page. */
 
 import * as React from 'react';
 
 import type { MeshState } from '../../api/feed';
-import type { StateName } from '../../api/node_state';
-import { getTopic, Job } from '../../api/topics';
+import { getTopic } from '../../api/topics';
 import { Filter, Placeholder } from '../../components/common';
-import { StateIcon } from '../../components/icons';
-import { formatDate, formatElapsed, formatTime, pluralize } from '../../utils/format';
+import { formatDate, formatElapsed, formatRecent, pluralize } from '../../utils/format';
+import { StatusBadge } from './badge';
 import { JobsProps, ProgressBar, StageList } from './stages';
-import { filterJobs, formatStatus, getJobName, getStatus, isUnfinished, JobStatus } from './status';
+import { describeContent, filterJobs, formatStatus, getJobName, getStatus, isUnfinished, ListedJob, mergeJobs } from './status';
 import type { FocusRequest } from './use_stage_focus';
 
 const COLUMNS = ['Job', 'Status', 'Progress', 'Started', 'Duration'];
-const ICONS: Record<JobStatus, StateName> = {
-  Running: 'busy',
-  Waiting: 'suspended',
-  Failed: 'offline',
-  Cancelled: 'cordoned',
-  Done: 'ready'
-};
 
-export function JobsView(props: JobsProps & { mesh: MeshState; focusRequest?: FocusRequest | null }): React.ReactElement {
+type ListProps = JobsProps & { onOpenJob: (id: string) => void };
+
+export function JobsView(props: ListProps & { mesh: MeshState; focusRequest?: FocusRequest | null }): React.ReactElement {
   const { backend, onOpenTask, focusRequest } = props;
   const [filter, setFilter] = React.useState('');
   React.useEffect(() => setFilter(''), [focusRequest]);
@@ -29,19 +23,20 @@ export function JobsView(props: JobsProps & { mesh: MeshState; focusRequest?: Fo
   if (!data) {
     return <Placeholder error={error} />;
   }
-  if (data.jobs.length === 0) {
+  const all = mergeJobs(data.jobs, data.batch_jobs);
+  if (all.length === 0) {
     return <p className="jp-Mesh-empty">No active or recent jobs.</p>;
   }
-  const jobs = filterJobs(data.jobs, filter);
+  const jobs = filterJobs(all, filter);
   return (
     <>
       <Filter
         noun="job"
-        fields="notebook, user, status or stage"
+        fields="name, user, status or stage"
         value={filter}
         onChange={setFilter}
         matches={jobs.length}
-        total={data.jobs.length}
+        total={all.length}
       />
       <div className="jp-Mesh-scroll jp-Mesh-jobs" role="region" aria-label="Jobs" tabIndex={0}>
         <table className="jp-Mesh-jobTable" aria-label="Jobs">
@@ -58,55 +53,78 @@ export function JobsView(props: JobsProps & { mesh: MeshState; focusRequest?: Fo
             <JobRows
               key={`${job.cluster} ${job.id}`}
               job={job}
-              first={index === 0}
+              first={index === jobs.findIndex(({ stages }) => stages.length > 0)}
               focusRequest={focusRequest ?? null}
               backend={backend}
               onOpenTask={onOpenTask}
+              onOpenJob={props.onOpenJob}
             />
           ))}
         </table>
         {data.omitted ? <p className="jp-Mesh-empty">{`and ${pluralize(data.omitted, 'more job')}`}</p> : null}
+        {data.more_batch_jobs ? (
+          <p className="jp-Mesh-empty">
+            Run <code>mesh jobs list</code> for older batch jobs.
+          </p>
+        ) : null}
       </div>
     </>
   );
 }
 
 /** Unfinished jobs and the first job are expanded, until the user decides otherwise. */
-function JobRows(props: JobsProps & { job: Job; first: boolean; focusRequest: FocusRequest | null }): React.ReactElement {
+function JobRows(props: ListProps & { job: ListedJob; first: boolean; focusRequest: FocusRequest | null }): React.ReactElement {
   const { job, focusRequest } = props;
   const [choice, setChoice] = React.useState<boolean | null>(null);
   // A link from a notebook must find its stage, even in a job that the user has collapsed.
   React.useEffect(() => setChoice(null), [focusRequest]);
-  const open = choice ?? (props.first || isUnfinished(job.tasks));
+  const expandable = job.stages.length + job.omitted > 0;
+  const open = expandable && (choice ?? (props.first || isUnfinished(job.tasks)));
+  const message = job.batch?.error || job.batch?.waiting_reason;
   const name = getJobName(job.id, job.title);
-  const status = getStatus(job.tasks);
   const caption = [
     job.user,
-    job.expires === null ? '' : `expires ${formatDate(job.expires)}`,
-    [...new Set(job.stages.map(stage => stage.name))].join(', ')
+    job.expires === null || job.batch ? '' : `expires ${formatDate(job.expires)}`,
+    describeContent(job)
   ];
   return (
     <tbody>
       <tr className="jp-Mesh-job">
         <th scope="row">
-          <button type="button" className="jp-Mesh-name" title={name} aria-expanded={open} onClick={() => setChoice(!open)}>
-            <span aria-hidden="true">{open ? '▾' : '▸'}</span>
-            {name}
-          </button>
+          {job.batch || expandable ? (
+            <button
+              type="button"
+              className="jp-Mesh-name"
+              title={name}
+              aria-expanded={expandable ? open : undefined}
+              onClick={() => (expandable ? setChoice(!open) : props.onOpenJob(job.id))}
+            >
+              <span aria-hidden="true">{expandable ? (open ? '▾' : '▸') : ''}</span>
+              {name}
+            </button>
+          ) : (
+            <span className="jp-Mesh-jobName" title={name}>
+              {name}
+            </span>
+          )}
           <span className="jp-Mesh-subtitle">{caption.filter(Boolean).join(' · ')}</span>
         </th>
         <td>
-          <span className={`jp-Mesh-state jp-Mesh-job${status}`}>
-            <StateIcon state={ICONS[status]} />
-            {formatStatus(job.tasks)}
-          </span>
+          <StatusBadge status={getStatus(job.tasks)} text={formatStatus(job.tasks)} />
         </td>
         <td>
           <ProgressBar tasks={job.tasks} />
         </td>
-        <td>{formatTime(job.start_time)}</td>
-        <td>{formatElapsed(job.seconds)}</td>
+        <td>{formatRecent(job.start_time)}</td>
+        <td>{job.seconds === null ? '–' : formatElapsed(job.seconds)}</td>
       </tr>
+      {message ? (
+        <tr className="jp-Mesh-stages">
+          <td colSpan={COLUMNS.length}>
+            <p className="jp-Mesh-caption jp-Mesh-jobMessage">{message}</p>
+          </td>
+        </tr>
+      ) : null}
       {open ? (
         // A job that the user is inspecting stays open when it finishes.
         <tr className="jp-Mesh-stages" onFocus={() => setChoice(true)}>

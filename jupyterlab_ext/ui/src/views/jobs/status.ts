@@ -1,6 +1,6 @@
 /** The status and name of a job, and the filter of the job table. */
 
-import type { Job, TaskCounts } from '../../api/topics';
+import type { BatchJob, Job, TaskCounts } from '../../api/topics';
 import { formatCount } from '../../utils/format';
 
 export type JobStatus = 'Running' | 'Waiting' | 'Failed' | 'Cancelled' | 'Done';
@@ -33,11 +33,45 @@ export function getJobName(id: string, title: string): string {
   return title || `Job ${id}`;
 }
 
-/** Return the jobs whose name, user, status or stage names contain every word of `filter`. */
-export function filterJobs(jobs: readonly Job[], filter: string): readonly Job[] {
+/** A row of the job table. For a batch job, it has `batch` and no stages. */
+export type ListedJob = Job & { readonly batch?: BatchJob };
+
+export function getBatchCounts({ counts }: BatchJob): TaskCounts {
+  const { pending, running, succeeded, failed, cancelled } = counts;
+  return { waiting: pending, running, done: succeeded, failed, cancelled };
+}
+
+/** Return all jobs in one list: the unfinished ones and then the finished ones, each newest first. */
+export function mergeJobs(jobs: readonly Job[], batchJobs: readonly (BatchJob & { seconds: number })[]): ListedJob[] {
+  const converted = batchJobs.map(batch => ({
+    id: batch.id,
+    cluster: '',
+    user: batch.user,
+    title: batch.name || batch.description || batch.id,
+    start_time: batch.created_at,
+    seconds: batch.seconds,
+    expires: batch.expires_at,
+    tasks: getBatchCounts(batch),
+    stages: [],
+    omitted: 0,
+    batch
+  }));
+  const rank = (job: Job) => (isUnfinished(job.tasks) ? 0 : 1);
+  return [...jobs, ...converted].sort((left, right) => rank(left) - rank(right) || right.start_time - left.start_time);
+}
+
+/** Return a batch job's kind, description and ID, or the stage names of another job. */
+export function describeContent({ batch, stages, title }: ListedJob): string {
+  return batch
+    ? [batch.kind, batch.description, batch.id].filter(text => text && text !== title).join(' · ')
+    : [...new Set(stages.map(stage => stage.name))].join(', ');
+}
+
+/** Return the jobs whose name, user, status or content contain every word of `filter`. */
+export function filterJobs(jobs: readonly ListedJob[], filter: string): readonly ListedJob[] {
   const words = filter.toLowerCase().split(/\s+/).filter(Boolean);
   return jobs.filter(job => {
-    const parts = [getJobName(job.id, job.title), job.user, getStatus(job.tasks), ...job.stages.map(({ name }) => name)];
+    const parts = [getJobName(job.id, job.title), job.user, getStatus(job.tasks), describeContent(job)];
     const text = parts.join(' ').toLowerCase();
     return words.every(word => text.includes(word));
   });

@@ -13,7 +13,7 @@ import { StateIcon } from '../../components/icons';
 import { PageFrame, PageProps } from '../../components/navigation';
 import { HistoryCharts } from '../../components/sparklines';
 import { formatBytes, formatDuration, formatTime, pluralize } from '../../utils/format';
-import { ProcessTable, processToRow, taskToRow } from '../tasks/list';
+import { batchTaskToRow, ProcessTable, processToRow, taskToRow } from '../tasks/list';
 import { Inventory } from './inventory';
 
 export function NodePage(props: PageProps & { name: string }): React.ReactElement {
@@ -38,7 +38,11 @@ function NodeContent(props: PageProps & { node: NodeStatus; row: NodeRow | undef
   const { node, row, allowedActions, backend, navigation } = props;
   const container = React.useRef<HTMLDivElement>(null);
   const { data: machine, error } = useDetails(backend, 'node', node.name, container);
-  const rows = [...node.tasks.map(task => taskToRow(task, false)), ...node.processes.map(processToRow)];
+  const rows = [
+    ...node.tasks.map(task => taskToRow(task, false)),
+    ...node.batch_tasks.map((task, position) => batchTaskToRow(task, position, false)),
+    ...node.processes.map(processToRow)
+  ];
   return (
     <div className="jp-Mesh-scroll" role="region" aria-label={`Details of ${node.name}`} tabIndex={0} ref={container}>
       {node.message ? <p className="jp-Mesh-message">{node.message}</p> : null}
@@ -52,7 +56,12 @@ function NodeContent(props: PageProps & { node: NodeStatus; row: NodeRow | undef
       {rows.length ? (
         <>
           <h3 className="jp-Mesh-heading">Tasks and processes</h3>
-          <ProcessTable rows={rows} label={`Tasks and processes of ${node.name}`} onOpenTask={navigation.openTask} />
+          <ProcessTable
+            rows={rows}
+            label={`Tasks and processes of ${node.name}`}
+            onOpenTask={navigation.openTask}
+            onOpenJob={navigation.openJob}
+          />
         </>
       ) : null}
       <HistoryCharts history={node.history} />

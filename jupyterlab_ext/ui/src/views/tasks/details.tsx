@@ -149,14 +149,14 @@ function TaskReport(props: { data: TaskDetails; openNode: (name: string) => void
   );
 }
 
-function TextSection(props: { title: string; text: string }): React.ReactElement | null {
+export function TextSection(props: { title: string; label?: string; text: string }): React.ReactElement | null {
   if (!props.text) {
     return null;
   }
   return (
     <>
       <h3 className="jp-Mesh-heading">{props.title}</h3>
-      <pre className="jp-Mesh-output" tabIndex={0} role="region" aria-label={props.title}>
+      <pre className="jp-Mesh-output" tabIndex={0} role="region" aria-label={props.label ?? props.title}>
         {props.text}
       </pre>
     </>

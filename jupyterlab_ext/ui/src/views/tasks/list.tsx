@@ -3,7 +3,7 @@
 import * as React from 'react';
 
 import type { MeshState } from '../../api/feed';
-import { getTopic, NodeProcess, RunningTask, TaskId } from '../../api/topics';
+import { getTopic, NodeProcess, RunningBatchTask, RunningTask, TaskId } from '../../api/topics';
 import { Placeholder, SortableHeader } from '../../components/common';
 import { formatBytes, formatDuration, pluralize } from '../../utils/format';
 import { toggleSort } from '../../utils/sorting';
@@ -16,22 +16,28 @@ const COLUMNS: readonly [ProcessColumn, string][] = [
   ['seconds', 'Time']
 ];
 
-export function TasksView(props: { mesh: MeshState; onOpenTask: (task: TaskId) => void }): React.ReactElement {
+interface OpenProps {
+  readonly onOpenTask: (task: TaskId) => void;
+  readonly onOpenJob: (id: string) => void;
+}
+
+export function TasksView(props: OpenProps & { mesh: MeshState }): React.ReactElement {
   const { data, error } = getTopic(props.mesh, 'running');
   if (!data) {
     return <Placeholder error={error} />;
   }
-  if (data.tasks.length === 0) {
+  const rows = [
+    ...data.tasks.map(task => taskToRow(task, true)),
+    ...data.batch_tasks.map((task, position) => batchTaskToRow(task, position, true))
+  ];
+  const omitted = data.omitted + data.omitted_batch_tasks;
+  if (rows.length === 0) {
     return <p className="jp-Mesh-empty">No running tasks. Very short tasks are not listed.</p>;
   }
   return (
     <div className="jp-Mesh-scroll" role="region" aria-label="Tasks" tabIndex={0}>
-      <ProcessTable
-        rows={data.tasks.map(task => taskToRow(task, true))}
-        label="Running tasks"
-        onOpenTask={props.onOpenTask}
-      />
-      {data.omitted ? <p className="jp-Mesh-empty">{`and ${pluralize(data.omitted, 'more task')}`}</p> : null}
+      <ProcessTable rows={rows} label="Running tasks" onOpenTask={props.onOpenTask} onOpenJob={props.onOpenJob} />
+      {omitted ? <p className="jp-Mesh-empty">{`and ${pluralize(omitted, 'more task')}`}</p> : null}
     </div>
   );
 }
@@ -52,6 +58,20 @@ export function taskToRow(task: RunningTask, withNode: boolean): ProcessRow {
     memory: task.memory,
     seconds: task.seconds,
     task
+  };
+}
+
+/** `position` identifies the task of another user, which has no job ID. */
+export function batchTaskToRow(task: RunningBatchTask, position: number, withNode: boolean): ProcessRow {
+  const caption = [withNode ? task.node : '', task.user, task.job, task.executor, task.image ? `image ${task.image}` : ''];
+  return {
+    id: task.job ? `${task.job} ${task.index}` : `batch ${position}`,
+    name: task.job ? `Task ${task.index}` : 'batch task',
+    caption: caption.filter(Boolean).join(' · '),
+    cpu: task.cpu,
+    memory: task.memory,
+    seconds: task.seconds,
+    job: task.job
   };
 }
 
@@ -80,12 +100,8 @@ export function processToRow(process: NodeProcess): ProcessRow {
 }
 
 /** The row order is frozen during hover or focus, so that rows do not move before a click. */
-export function ProcessTable(props: {
-  rows: readonly ProcessRow[];
-  label: string;
-  onOpenTask: (task: TaskId) => void;
-}): React.ReactElement {
-  const { rows, label, onOpenTask } = props;
+export function ProcessTable(props: OpenProps & { rows: readonly ProcessRow[]; label: string }): React.ReactElement {
+  const { rows, label, onOpenTask, onOpenJob } = props;
   const [sort, setSort] = React.useState(BY_RUNTIME);
   const [frozenOrder, setFrozenOrder] = React.useState<readonly string[] | null>(null);
   const order = frozenOrder ?? sortedIds(rows, sort);
@@ -113,23 +129,24 @@ export function ProcessTable(props: {
       </thead>
       <tbody>
         {preserveOrder(rows, order).map(row => (
-          <Row key={row.id} row={row} onOpenTask={onOpenTask} />
+          <Row key={row.id} row={row} onOpenTask={onOpenTask} onOpenJob={onOpenJob} />
         ))}
       </tbody>
     </table>
   );
 }
 
-function Row(props: { row: ProcessRow; onOpenTask: (task: TaskId) => void }): React.ReactElement {
-  const { row, onOpenTask } = props;
-  const { task } = row;
+function Row(props: OpenProps & { row: ProcessRow }): React.ReactElement {
+  const { row, onOpenTask, onOpenJob } = props;
+  const { task, job } = row;
+  const open = task ? () => onOpenTask(task) : job ? () => onOpenJob(job) : null;
   return (
     <tr>
       <th scope="row" title={task?.key ?? row.name}>
-        {task === undefined ? (
+        {open === null ? (
           <span className="jp-Mesh-subtitle">{row.name}</span>
         ) : (
-          <button type="button" className="jp-Mesh-name" onClick={() => onOpenTask(task)}>
+          <button type="button" className="jp-Mesh-name" onClick={open}>
             {row.name}
           </button>
         )}

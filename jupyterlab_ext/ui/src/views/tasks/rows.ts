@@ -16,6 +16,8 @@ export interface ProcessRow {
   readonly seconds: number;
   /** Set if the row is a task. */
   readonly task?: TaskId;
+  /** Set if the row is a task of a batch job that the user may open. */
+  readonly job?: string;
 }
 
 export const BY_RUNTIME: Sort<ProcessColumn> = { column: 'seconds', descending: true };

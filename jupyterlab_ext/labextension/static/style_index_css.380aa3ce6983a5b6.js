@@ -1,4 +1,102 @@
-"use strict";(self.rspackChunkcomputemesh_lab=self.rspackChunkcomputemesh_lab||[]).push([["style_index_css"],{"./node_modules/css-loader/dist/cjs.js!./style/clusters.css"(e,s,t){var o=t("./node_modules/css-loader/dist/runtime/noSourceMaps.js"),r=t.n(o),i=t("./node_modules/css-loader/dist/runtime/api.js"),a=(t.n(i))()(r());a.push([e.id,`/* The clusters table. Each cluster is a row group: its counts, and then its state. */
+"use strict";(self.rspackChunkcomputemesh_lab=self.rspackChunkcomputemesh_lab||[]).push([["style_index_css"],{"./node_modules/css-loader/dist/cjs.js!./style/batch.css"(e,s,t){var o=t("./node_modules/css-loader/dist/runtime/noSourceMaps.js"),r=t.n(o),i=t("./node_modules/css-loader/dist/runtime/api.js"),a=(t.n(i))()(r());a.push([e.id,`/* Batch jobs and credits. */
+
+.jp-Mesh-jobName {
+  color: var(--jp-ui-font-color0);
+  display: block;
+  font-weight: 600;
+  margin-left: 12px;
+  overflow: hidden;
+  text-overflow: ellipsis;
+}
+
+.jp-Mesh .jp-Mesh-jobMessage {
+  overflow-wrap: anywhere;
+  padding: 0 12px 0 20px;
+}
+
+.jp-Mesh-jobProgress {
+  padding: 12px 12px 8px;
+}
+
+.jp-Mesh-pager select {
+  margin-right: auto;
+}
+
+.jp-Mesh-pager [aria-disabled='true'] {
+  cursor: default;
+  opacity: 0.5;
+}
+
+.jp-Mesh-batchTask .jp-Mesh-name > span {
+  color: var(--mesh-muted);
+  display: inline-block;
+  width: 12px;
+}
+
+.jp-Mesh-batchTask > .jp-Mesh-caption {
+  overflow: hidden;
+  padding-left: 12px;
+  text-overflow: ellipsis;
+  white-space: nowrap;
+}
+
+.jp-Mesh-batchTask .jp-Mesh-output {
+  margin-right: 0;
+  overflow-wrap: anywhere;
+  white-space: pre-wrap;
+}
+
+.jp-Mesh-credits > * {
+  box-sizing: border-box;
+  max-width: 720px;
+}
+
+.jp-Mesh-credits code {
+  display: inline-block;
+}
+
+.jp-Mesh-credits .jp-Mesh-metrics {
+  display: flex;
+  flex-wrap: wrap;
+  padding: 12px 12px 4px;
+}
+
+.jp-Mesh-accounts {
+  border-collapse: collapse;
+  font-variant-numeric: tabular-nums;
+  margin-top: 8px;
+  width: 100%;
+}
+
+.jp-Mesh-accounts :is(th, td) {
+  border-bottom: 1px solid var(--jp-border-color3);
+  font-weight: 400;
+  padding: 5px 12px 5px 0;
+  text-align: right;
+}
+
+.jp-Mesh-accounts thead th {
+  color: var(--mesh-muted);
+  font-size: var(--jp-ui-font-size0);
+  font-weight: 600;
+  text-transform: capitalize;
+}
+
+.jp-Mesh-accounts th:first-child {
+  padding-left: 12px;
+  text-align: left;
+}
+
+@container (max-width: 400px) {
+  .jp-Mesh-accounts {
+    font-size: var(--jp-ui-font-size0);
+  }
+
+  .jp-Mesh-accounts :is(th, td):not(:last-child) {
+    padding-right: 6px;
+  }
+}
+`,""]),t.d(s,{},{A:a})},"./node_modules/css-loader/dist/cjs.js!./style/clusters.css"(e,s,t){var o=t("./node_modules/css-loader/dist/runtime/noSourceMaps.js"),r=t.n(o),i=t("./node_modules/css-loader/dist/runtime/api.js"),a=(t.n(i))()(r());a.push([e.id,`/* The clusters table. Each cluster is a row group: its counts, and then its state. */
 
 .jp-Mesh-view.jp-Mesh-compactView {
   flex-grow: 0.5;
@@ -202,7 +300,7 @@
     padding-inline: 2px;
   }
 }
-`,""]),t.d(s,{},{A:a})},"./node_modules/css-loader/dist/cjs.js!./style/index.css"(e,s,t){var o=t("./node_modules/css-loader/dist/runtime/noSourceMaps.js"),r=t.n(o),i=t("./node_modules/css-loader/dist/runtime/api.js"),a=t.n(i),p=t("./node_modules/css-loader/dist/cjs.js!./style/table.css"),n=t("./node_modules/css-loader/dist/cjs.js!./style/views.css"),l=t("./node_modules/css-loader/dist/cjs.js!./style/map.css"),d=t("./node_modules/css-loader/dist/cjs.js!./style/details.css"),h=t("./node_modules/css-loader/dist/cjs.js!./style/jobs.css"),c=t("./node_modules/css-loader/dist/cjs.js!./style/clusters.css"),u=t("./node_modules/css-loader/dist/cjs.js!./style/libraries.css"),j=t("./node_modules/css-loader/dist/cjs.js!./style/lab.css"),m=a()(r());m.i(p.A),m.i(n.A),m.i(l.A),m.i(d.A),m.i(h.A),m.i(c.A),m.i(u.A),m.i(j.A),m.push([e.id,`/* The dashboard. All colors come from the theme, to support light, dark and high-contrast themes. */
+`,""]),t.d(s,{},{A:a})},"./node_modules/css-loader/dist/cjs.js!./style/index.css"(e,s,t){var o=t("./node_modules/css-loader/dist/runtime/noSourceMaps.js"),r=t.n(o),i=t("./node_modules/css-loader/dist/runtime/api.js"),a=t.n(i),p=t("./node_modules/css-loader/dist/cjs.js!./style/table.css"),n=t("./node_modules/css-loader/dist/cjs.js!./style/views.css"),l=t("./node_modules/css-loader/dist/cjs.js!./style/map.css"),d=t("./node_modules/css-loader/dist/cjs.js!./style/details.css"),h=t("./node_modules/css-loader/dist/cjs.js!./style/jobs.css"),c=t("./node_modules/css-loader/dist/cjs.js!./style/batch.css"),j=t("./node_modules/css-loader/dist/cjs.js!./style/clusters.css"),u=t("./node_modules/css-loader/dist/cjs.js!./style/libraries.css"),m=t("./node_modules/css-loader/dist/cjs.js!./style/lab.css"),x=a()(r());x.i(p.A),x.i(n.A),x.i(l.A),x.i(d.A),x.i(h.A),x.i(c.A),x.i(j.A),x.i(u.A),x.i(m.A),x.push([e.id,`/* The dashboard. All colors come from the theme, to support light, dark and high-contrast themes. */
 
 .jp-Mesh {
   --mesh-ready: var(--jp-success-color1);
@@ -496,7 +594,7 @@
     transition: none !important;
   }
 }
-`,""]),t.d(s,{},{A:m})},"./node_modules/css-loader/dist/cjs.js!./style/jobs.css"(e,s,t){var o=t("./node_modules/css-loader/dist/runtime/noSourceMaps.js"),r=t.n(o),i=t("./node_modules/css-loader/dist/runtime/api.js"),a=(t.n(i))()(r());a.push([e.id,`/* Jobs and their stage graphs. */
+`,""]),t.d(s,{},{A:x})},"./node_modules/css-loader/dist/cjs.js!./style/jobs.css"(e,s,t){var o=t("./node_modules/css-loader/dist/runtime/noSourceMaps.js"),r=t.n(o),i=t("./node_modules/css-loader/dist/runtime/api.js"),a=(t.n(i))()(r());a.push([e.id,`/* Jobs and their stage graphs. */
 
 .jp-Mesh-jobs {
   container-type: inline-size;
@@ -1499,4 +1597,4 @@ body.lm-mod-override-cursor .jp-Mesh-frame {
     flex: 1 1 0;
   }
 }
-`,""]),t.d(s,{},{A:a})},"./node_modules/css-loader/dist/runtime/api.js"(e){e.exports=function(e){var s=[];return s.toString=function(){return this.map(function(s){var t="",o=void 0!==s[5];return s[4]&&(t+="@supports (".concat(s[4],") {")),s[2]&&(t+="@media ".concat(s[2]," {")),o&&(t+="@layer".concat(s[5].length>0?" ".concat(s[5]):""," {")),t+=e(s),o&&(t+="}"),s[2]&&(t+="}"),s[4]&&(t+="}"),t}).join("")},s.i=function(e,t,o,r,i){"string"==typeof e&&(e=[[null,e,void 0]]);var a={};if(o)for(var p=0;p<this.length;p++){var n=this[p][0];null!=n&&(a[n]=!0)}for(var l=0;l<e.length;l++){var d=[].concat(e[l]);o&&a[d[0]]||(void 0!==i&&(void 0===d[5]||(d[1]="@layer".concat(d[5].length>0?" ".concat(d[5]):""," {").concat(d[1],"}")),d[5]=i),t&&(d[2]&&(d[1]="@media ".concat(d[2]," {").concat(d[1],"}")),d[2]=t),r&&(d[4]?(d[1]="@supports (".concat(d[4],") {").concat(d[1],"}"),d[4]=r):d[4]="".concat(r)),s.push(d))}},s}},"./node_modules/css-loader/dist/runtime/noSourceMaps.js"(e){e.exports=function(e){return e[1]}},"./style/index.css"(e,s,t){t.r(s);var o=t("./node_modules/style-loader/dist/runtime/injectStylesIntoStyleTag.js"),r=t.n(o),i=t("./node_modules/style-loader/dist/runtime/styleDomAPI.js"),a=t.n(i),p=t("./node_modules/style-loader/dist/runtime/insertBySelector.js"),n=t.n(p),l=t("./node_modules/style-loader/dist/runtime/setAttributesWithoutAttributes.js"),d=t.n(l),h=t("./node_modules/style-loader/dist/runtime/insertStyleElement.js"),c=t.n(h),u=t("./node_modules/style-loader/dist/runtime/styleTagTransform.js"),j=t.n(u),m=t("./node_modules/css-loader/dist/cjs.js!./style/index.css"),x={};x.styleTagTransform=j(),x.setAttributes=d(),x.insert=n().bind(null,"head"),x.domAPI=a(),x.insertStyleElement=c(),r()(m.A,x);let b=m.A&&m.A.locals?m.A.locals:void 0;t.d(s,{},{default:b})},"./node_modules/style-loader/dist/runtime/injectStylesIntoStyleTag.js"(e){var s=[];function t(e){for(var t=-1,o=0;o<s.length;o++)if(s[o].identifier===e){t=o;break}return t}function o(e,o){for(var r={},i=[],a=0;a<e.length;a++){var p=e[a],n=o.base?p[0]+o.base:p[0],l=r[n]||0,d="".concat(n," ").concat(l);r[n]=l+1;var h=t(d),c={css:p[1],media:p[2],sourceMap:p[3],supports:p[4],layer:p[5]};if(-1!==h)s[h].references++,s[h].updater(c);else{var u=function(e,s){var t=s.domAPI(s);return t.update(e),function(s){s?(s.css!==e.css||s.media!==e.media||s.sourceMap!==e.sourceMap||s.supports!==e.supports||s.layer!==e.layer)&&t.update(e=s):t.remove()}}(c,o);o.byIndex=a,s.splice(a,0,{identifier:d,updater:u,references:1})}i.push(d)}return i}e.exports=function(e,r){var i=o(e=e||[],r=r||{});return function(e){e=e||[];for(var a=0;a<i.length;a++){var p=t(i[a]);s[p].references--}for(var n=o(e,r),l=0;l<i.length;l++){var d=t(i[l]);0===s[d].references&&(s[d].updater(),s.splice(d,1))}i=n}}},"./node_modules/style-loader/dist/runtime/insertBySelector.js"(e){var s={};e.exports=function(e,t){var o=function(e){if(void 0===s[e]){var t=document.querySelector(e);if(window.HTMLIFrameElement&&t instanceof window.HTMLIFrameElement)try{t=t.contentDocument.head}catch(e){t=null}s[e]=t}return s[e]}(e);if(!o)throw Error("Couldn't find a style target. This probably means that the value for the 'insert' parameter is invalid.");o.appendChild(t)}},"./node_modules/style-loader/dist/runtime/insertStyleElement.js"(e){e.exports=function(e){var s=document.createElement("style");return e.setAttributes(s,e.attributes),e.insert(s,e.options),s}},"./node_modules/style-loader/dist/runtime/setAttributesWithoutAttributes.js"(e,s,t){e.exports=function(e){var s=t.nc;s&&e.setAttribute("nonce",s)}},"./node_modules/style-loader/dist/runtime/styleDomAPI.js"(e){e.exports=function(e){if("u"<typeof document)return{update:function(){},remove:function(){}};var s=e.insertStyleElement(e);return{update:function(t){var o,r,i;o="",t.supports&&(o+="@supports (".concat(t.supports,") {")),t.media&&(o+="@media ".concat(t.media," {")),(r=void 0!==t.layer)&&(o+="@layer".concat(t.layer.length>0?" ".concat(t.layer):""," {")),o+=t.css,r&&(o+="}"),t.media&&(o+="}"),t.supports&&(o+="}"),(i=t.sourceMap)&&"u">typeof btoa&&(o+="\n/*# sourceMappingURL=data:application/json;base64,".concat(btoa(unescape(encodeURIComponent(JSON.stringify(i))))," */")),e.styleTagTransform(o,s,e.options)},remove:function(){var e;null===(e=s).parentNode||e.parentNode.removeChild(e)}}}},"./node_modules/style-loader/dist/runtime/styleTagTransform.js"(e){e.exports=function(e,s){if(s.styleSheet)s.styleSheet.cssText=e;else{for(;s.firstChild;)s.removeChild(s.firstChild);s.appendChild(document.createTextNode(e))}}}}]);
+`,""]),t.d(s,{},{A:a})},"./node_modules/css-loader/dist/runtime/api.js"(e){e.exports=function(e){var s=[];return s.toString=function(){return this.map(function(s){var t="",o=void 0!==s[5];return s[4]&&(t+="@supports (".concat(s[4],") {")),s[2]&&(t+="@media ".concat(s[2]," {")),o&&(t+="@layer".concat(s[5].length>0?" ".concat(s[5]):""," {")),t+=e(s),o&&(t+="}"),s[2]&&(t+="}"),s[4]&&(t+="}"),t}).join("")},s.i=function(e,t,o,r,i){"string"==typeof e&&(e=[[null,e,void 0]]);var a={};if(o)for(var p=0;p<this.length;p++){var n=this[p][0];null!=n&&(a[n]=!0)}for(var l=0;l<e.length;l++){var d=[].concat(e[l]);o&&a[d[0]]||(void 0!==i&&(void 0===d[5]||(d[1]="@layer".concat(d[5].length>0?" ".concat(d[5]):""," {").concat(d[1],"}")),d[5]=i),t&&(d[2]&&(d[1]="@media ".concat(d[2]," {").concat(d[1],"}")),d[2]=t),r&&(d[4]?(d[1]="@supports (".concat(d[4],") {").concat(d[1],"}"),d[4]=r):d[4]="".concat(r)),s.push(d))}},s}},"./node_modules/css-loader/dist/runtime/noSourceMaps.js"(e){e.exports=function(e){return e[1]}},"./style/index.css"(e,s,t){t.r(s);var o=t("./node_modules/style-loader/dist/runtime/injectStylesIntoStyleTag.js"),r=t.n(o),i=t("./node_modules/style-loader/dist/runtime/styleDomAPI.js"),a=t.n(i),p=t("./node_modules/style-loader/dist/runtime/insertBySelector.js"),n=t.n(p),l=t("./node_modules/style-loader/dist/runtime/setAttributesWithoutAttributes.js"),d=t.n(l),h=t("./node_modules/style-loader/dist/runtime/insertStyleElement.js"),c=t.n(h),j=t("./node_modules/style-loader/dist/runtime/styleTagTransform.js"),u=t.n(j),m=t("./node_modules/css-loader/dist/cjs.js!./style/index.css"),x={};x.styleTagTransform=u(),x.setAttributes=d(),x.insert=n().bind(null,"head"),x.domAPI=a(),x.insertStyleElement=c(),r()(m.A,x);let b=m.A&&m.A.locals?m.A.locals:void 0;t.d(s,{},{default:b})},"./node_modules/style-loader/dist/runtime/injectStylesIntoStyleTag.js"(e){var s=[];function t(e){for(var t=-1,o=0;o<s.length;o++)if(s[o].identifier===e){t=o;break}return t}function o(e,o){for(var r={},i=[],a=0;a<e.length;a++){var p=e[a],n=o.base?p[0]+o.base:p[0],l=r[n]||0,d="".concat(n," ").concat(l);r[n]=l+1;var h=t(d),c={css:p[1],media:p[2],sourceMap:p[3],supports:p[4],layer:p[5]};if(-1!==h)s[h].references++,s[h].updater(c);else{var j=function(e,s){var t=s.domAPI(s);return t.update(e),function(s){s?(s.css!==e.css||s.media!==e.media||s.sourceMap!==e.sourceMap||s.supports!==e.supports||s.layer!==e.layer)&&t.update(e=s):t.remove()}}(c,o);o.byIndex=a,s.splice(a,0,{identifier:d,updater:j,references:1})}i.push(d)}return i}e.exports=function(e,r){var i=o(e=e||[],r=r||{});return function(e){e=e||[];for(var a=0;a<i.length;a++){var p=t(i[a]);s[p].references--}for(var n=o(e,r),l=0;l<i.length;l++){var d=t(i[l]);0===s[d].references&&(s[d].updater(),s.splice(d,1))}i=n}}},"./node_modules/style-loader/dist/runtime/insertBySelector.js"(e){var s={};e.exports=function(e,t){var o=function(e){if(void 0===s[e]){var t=document.querySelector(e);if(window.HTMLIFrameElement&&t instanceof window.HTMLIFrameElement)try{t=t.contentDocument.head}catch(e){t=null}s[e]=t}return s[e]}(e);if(!o)throw Error("Couldn't find a style target. This probably means that the value for the 'insert' parameter is invalid.");o.appendChild(t)}},"./node_modules/style-loader/dist/runtime/insertStyleElement.js"(e){e.exports=function(e){var s=document.createElement("style");return e.setAttributes(s,e.attributes),e.insert(s,e.options),s}},"./node_modules/style-loader/dist/runtime/setAttributesWithoutAttributes.js"(e,s,t){e.exports=function(e){var s=t.nc;s&&e.setAttribute("nonce",s)}},"./node_modules/style-loader/dist/runtime/styleDomAPI.js"(e){e.exports=function(e){if("u"<typeof document)return{update:function(){},remove:function(){}};var s=e.insertStyleElement(e);return{update:function(t){var o,r,i;o="",t.supports&&(o+="@supports (".concat(t.supports,") {")),t.media&&(o+="@media ".concat(t.media," {")),(r=void 0!==t.layer)&&(o+="@layer".concat(t.layer.length>0?" ".concat(t.layer):""," {")),o+=t.css,r&&(o+="}"),t.media&&(o+="}"),t.supports&&(o+="}"),(i=t.sourceMap)&&"u">typeof btoa&&(o+="\n/*# sourceMappingURL=data:application/json;base64,".concat(btoa(unescape(encodeURIComponent(JSON.stringify(i))))," */")),e.styleTagTransform(o,s,e.options)},remove:function(){var e;null===(e=s).parentNode||e.parentNode.removeChild(e)}}}},"./node_modules/style-loader/dist/runtime/styleTagTransform.js"(e){e.exports=function(e,s){if(s.styleSheet)s.styleSheet.cssText=e;else{for(;s.firstChild;)s.removeChild(s.firstChild);s.appendChild(document.createTextNode(e))}}}}]);
