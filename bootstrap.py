@@ -40,7 +40,9 @@ BENCHMARKS = (
 # The Debian package of each program or library that tests use.
 DEBIAN_PACKAGES = {
     "bwrap": "bubblewrap",
+    "busybox": "busybox-static",
     "chromium": "chromium",
+    "crun": "crun",
     "curl": "curl",
     "dbus-daemon": "dbus-daemon",
     "ip": "iproute2",
@@ -49,6 +51,9 @@ DEBIAN_PACKAGES = {
     "libseccomp.so.2": "libseccomp2",
     "libXss.so.1": "libxss1",
     "msiinfo": "msitools",
+    "openssl": "openssl",
+    "podman": "podman",
+    "slirp4netns": "slirp4netns",
     "systemd-analyze": "systemd",
     "wixl": "wixl",
     "xdotool": "xdotool",
@@ -56,14 +61,15 @@ DEBIAN_PACKAGES = {
 }
 SANDBOX = ["bwrap", "libseccomp.so.2"]
 DESKTOP = ["Xvfb", "xdotool", "libXss.so.1", "dbus-daemon"]
+CONTAINERS = ["podman", "crun", "busybox", "openssl"]
 BROWSER = ["chromium", "libatomic.so.1"]  # The Node.js program in Playwright needs the library.
 # The requirements of each tier, in running order. A test with several markers belongs to the last of their tiers.
 TIERS = {
     "default": SANDBOX + DESKTOP,
-    "e2e": SANDBOX + DESKTOP + ["curl"],
+    "e2e": SANDBOX + DESKTOP + CONTAINERS + ["curl"],
     "packaging": SANDBOX + ["curl", "libatomic.so.1", "wixl", "msiinfo", "systemd-analyze"],
     "browser": SANDBOX + BROWSER,
-    "netns": SANDBOX + ["ip"],
+    "netns": SANDBOX + CONTAINERS + ["ip", "slirp4netns"],
     "workspace": SANDBOX + ["libfuse3.so.3"],
     "criu": SANDBOX + BROWSER + ["ip", "libfuse3.so.3"],
     "chaos": SANDBOX + ["ip"],

@@ -298,7 +298,7 @@ class Agent:
             "tasks": self.allocations.running_tasks,
             "allocations": [{**asdict(item.describe()), "user": item.user} for item in self.allocations],
             "batch_tasks": [
-                {"user": item.task.user, "job": item.task.job, "index": item.task.index}
+                {"user": item.task.user, "job": item.task.job, "index": item.task.index, "image": item.image}
                 for item in self.allocations.batch.attempts
             ],
             "pid": os.getpid(),
@@ -341,7 +341,9 @@ def create_agent(
     sandboxes = SandboxFactory(config.sandbox, config.home / "node" / "user-ids.json")
     environments = default_directory(config.home)
     workspaces = WorkspaceSupport(resources.node, config.home)
-    batch = BatchHooks(send, lambda: session.connection.info, lambda: session.reconnector.identity)
+    batch = BatchHooks(
+        send, lambda: session.connection.info, lambda: session.reconnector.identity, config.home / "images"
+    )
     allocations = AllocationManager(resources, sandboxes, environments, info.cuda, hooks, random, workspaces, batch)
     migration = MigrationIntegration(identity, resources, allocations, environments, send, random)
     activity = ActivityMonitor(

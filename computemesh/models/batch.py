@@ -17,6 +17,7 @@ import msgspec
 
 from computemesh.exceptions import InvalidJobError
 from computemesh.models.environment import EnvironmentSpec
+from computemesh.models.images import is_reference
 from computemesh.models.requirements import NO_REQUIREMENT, Requirement, parse_requirement
 from computemesh.utils.formatting import format_size
 
@@ -34,6 +35,8 @@ MAX_TIMEOUT = 366 * 86400.0
 MAX_COST = 1e12
 MAX_TEXT_SIZE = 100_000
 """Bytes of a command, an argument or a variable. Linux passes no string above 128 KiB to a program."""
+MAX_CONTAINER_VARIABLE_SIZE = 60_000
+"""Bytes. Podman reads variables from a file, whose lines must be shorter than 64 KiB."""
 MAX_PATH_SIZE = 1000
 JOB_ID = re.compile(r"job-[0-9a-f]{10}")
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}")
@@ -93,6 +96,10 @@ class JobSpec(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     inputs: tuple[JobFile, ...] = ()
     outputs: tuple[str, ...] = ()
     """Glob patterns of the files to keep. Each must match a file if the command succeeds."""
+    image: str = ""
+    """The container image in which the command runs. With an image, an empty shell command selects the image's own."""
+    network: bool = False
+    """Whether the container has network access. Tasks without an image always have it."""
 
     @property
     def slots(self) -> int:
@@ -207,6 +214,8 @@ class RunningTask:
     index: int
     executor: ExecutorKind
     started_at: float
+    image: str = ""
+    """The container image. Only the task's user, administrators and the node's owner see it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -322,7 +331,11 @@ def validate_request(request: JobRequest) -> list[float]:
 
 
 def _validate_spec(spec: JobSpec) -> None:
-    if not spec.command.strip():
+    if spec.image:
+        _validate_container(spec)
+    elif spec.network:
+        raise InvalidJobError("The network option applies only to containers. Pass an image, or remove the option.")
+    if not spec.command.strip() and (spec.command or not spec.image):
         raise InvalidJobError("The job's command is empty. Pass a script or a command.")
     for name in spec.variables:
         if not _VARIABLE.fullmatch(name):
@@ -346,6 +359,24 @@ def _validate_spec(spec: JobSpec) -> None:
         raise InvalidJobError(f"The job has {len(spec.outputs)} output patterns. Use at most 100, with wildcards.")
     for pattern in spec.outputs:
         _validate_path(pattern, "output pattern")
+
+
+def _validate_container(spec: JobSpec) -> None:
+    if not is_reference(spec.image):
+        raise InvalidJobError(
+            f"Invalid image {spec.image!r:.200}. Use the full name with the registry, and a tag or a digest, "
+            "such as docker.io/library/python:3.12."
+        )
+    if spec.executor not in (ExecutorKind.SCRIPT, ExecutorKind.SHELL):
+        raise InvalidJobError(f"A {spec.executor} job cannot run in a container. Remove the image.")
+    if spec.environment is not None:
+        raise InvalidJobError("A job cannot have both an image and an environment. Install the packages in the image.")
+    for name, value in spec.variables.items():
+        if "\n" in value or "\r" in value or len(f"{name}={value}".encode()) > MAX_CONTAINER_VARIABLE_SIZE:
+            raise InvalidJobError(
+                f"The variable {name:.100} has a line break or exceeds {format_size(MAX_CONTAINER_VARIABLE_SIZE)}, "
+                "which containers do not support. Pass it as an input file."
+            )
 
 
 def validate_files(files: Sequence[JobFile], owner: str) -> None:

@@ -96,6 +96,10 @@ class BatchSupport:
     """Limit for the tasks of all users that run at once. None leaves only the limit of the slots."""
     timeout: float | None = None
     """Seconds after which the node kills a task. None means no limit."""
+    images: tuple[str, ...] = ()
+    """Patterns of the container images that may run. Empty if the node runs no containers."""
+    container_network: bool = False
+    """Whether containers may have network access."""
 
 
 @dataclass(frozen=True, slots=True)

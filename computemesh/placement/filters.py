@@ -8,7 +8,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from computemesh.models.node import HarvestState, Health, Node, TaskAllowlist
+from computemesh.models.images import is_image_allowed
+from computemesh.models.node import BatchSupport, HarvestState, Health, Node, TaskAllowlist
 from computemesh.models.requirements import Requirement
 from computemesh.models.task_options import ANY_EXECUTOR, EXECUTORS
 from computemesh.utils.formatting import format_size
@@ -93,6 +94,13 @@ def unmet_requirements(requirement: Requirement, node: Node) -> tuple[str, ...]:
         reasons.append("is not one of the requested nodes")
     reasons.extend(_unmet_packages(requirement.packages, info.packages))
     return tuple(reasons)
+
+
+def container_violation(support: BatchSupport, image: str, network: bool) -> str:
+    """Return why a node refuses a job's container, as a phrase that follows its name. Empty if it does not."""
+    if image and not is_image_allowed(image, support.images):
+        return f"does not allow the image {image}" if support.images else "does not run containers"
+    return "does not allow network access for containers" if network and not support.container_network else ""
 
 
 def allowlist_violation(allowlist: TaskAllowlist, pool: str, executor: str, user: str) -> str:

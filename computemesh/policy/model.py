@@ -12,6 +12,7 @@ from operator import and_, attrgetter, or_
 from typing import Any
 
 from computemesh.exceptions import ConfigurationError
+from computemesh.models.images import intersect_patterns
 from computemesh.policy.schedule import Calendar, parse_calendar
 from computemesh.policy.values import (
     UNLIMITED,
@@ -20,6 +21,7 @@ from computemesh.policy.values import (
     parse_count,
     parse_dates,
     parse_executors,
+    parse_images,
     parse_names,
     parse_networks,
     parse_percent,
@@ -70,6 +72,8 @@ class Policy:
     migratable: bool = False
     max_batch_tasks: float = float("inf")
     batch_timeout: float = float("inf")
+    images: frozenset[str] = frozenset()
+    container_network: bool = False
     suspend_after: float = 0.0
     resume_after: float = 30.0
     evict_after: float = 60.0
@@ -141,6 +145,7 @@ _COUNT = parse_count, lambda value: UNLIMITED if value == float("inf") else f"{v
 _TIMEOUT = parse_timeout, lambda value: UNLIMITED if value == float("inf") else _format_duration(value)
 _DURATION = parse_period, _format_duration
 _EXECUTORS = parse_executors, _format_allowlist
+_IMAGES = parse_images, _format_allowlist
 _NAMES = parse_names, _format_allowlist
 _NETWORKS = parse_networks, _format_allowlist
 _PERCENT = parse_percent, "{:g} %".format
@@ -171,6 +176,8 @@ FIELDS = (
     PolicyField("migratable", "run every task in a process that can migrate", False, or_, *_BOOL),
     PolicyField("max-batch-tasks", "batch tasks that may run at once", "any", min, *_COUNT),
     PolicyField("batch-timeout", "run time after which a batch task is killed", "any", min, *_TIMEOUT),
+    PolicyField("images", "container images that may run here", [], intersect_patterns, *_IMAGES),
+    PolicyField("container-network", "let containers use the network on request", False, and_, *_BOOL),
     PolicyField("suspend-after", "duration of your input before tasks are suspended", "0 s", min, *_DURATION),
     PolicyField("resume-after", "time without input before suspended tasks resume", "30 s", max, *_DURATION),
     PolicyField("evict-after", "time before suspended tasks are evicted", "1 min", min, *_DURATION),

@@ -9,6 +9,7 @@ import ipaddress
 import re
 
 from computemesh.exceptions import InvalidRequirementError
+from computemesh.models.images import is_pattern
 from computemesh.models.requirements import parse_requirement
 from computemesh.policy.schedule import parse_calendar, validate_timezone
 from computemesh.utils.time import parse_duration
@@ -136,6 +137,20 @@ def parse_executors(value: object) -> NameFilter:
     if names and (unknown := names - {"thread", "process"}):
         raise ValueError(f"Unknown executor {min(unknown)!r}. Use 'thread' or 'process'.")
     return names
+
+
+def parse_images(value: object) -> frozenset[str]:
+    """Parse a list of image patterns. ``none`` and an empty list allow no image."""
+    if value in ("none", ["none"], [], ()):
+        return frozenset()
+    patterns = parse_names(value) or frozenset("*")
+    for pattern in sorted(patterns):
+        if not is_pattern(pattern):
+            raise ValueError(
+                f"{pattern!r} is not an image pattern. Use a full name such as 'docker.io/library/python', "
+                "a prefix such as 'docker.io/library/*', or 'none'."
+            )
+    return patterns
 
 
 def _parse_strings(value: object) -> list[str]:

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 _IDENTITIES = ("admin", "user", "node", "scheduler")
-_PRIVATE = (*_IDENTITIES, "driver", "logs", "work", "environments", "policy.toml")
+_PRIVATE = (*_IDENTITIES, "driver", "logs", "work", "environments", "images", "policy.toml")
 
 
 def private_paths(home: Path) -> list[Path]:

@@ -53,8 +53,12 @@ class NodeQueryHandler(ApiHandler):
     jobs: JobService
 
     def add_allocations(self, description: dict[str, Any]) -> dict[str, Any]:
-        """Add a node's allocations and batch tasks. Build messages can name private packages, so they are hidden."""
-        description["batch_tasks"] = to_builtins(self.jobs.describe_node(description["info"]["name"]))
+        """Add a node's allocations and batch tasks. Build messages and images can have private names."""
+        sees_images = self.peer.role is Role.ADMIN or self.peer.name == description["info"]["owner"]
+        description["batch_tasks"] = [
+            to_builtins(task if sees_images or self.peer.name == task.user else replace(task, image=""))
+            for task in self.jobs.describe_node(description["info"]["name"])
+        ]
         description["allocations"] = []
         for cluster, status in self.allocations.describe_node(description["info"]["name"]):
             allowed = self.peer.role is Role.ADMIN or self.peer.name == cluster.user

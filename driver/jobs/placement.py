@@ -16,7 +16,7 @@ from computemesh.models.batch import JobSpec
 from computemesh.models.clusters import Demand
 from computemesh.models.node import Node
 from computemesh.models.quota import Quota
-from computemesh.placement.filters import allowlist_violation, unmet_requirements
+from computemesh.placement.filters import allowlist_violation, container_violation, unmet_requirements
 from computemesh.utils.formatting import format_count, format_names
 
 SPEED_TOLERANCE = 1.25
@@ -32,6 +32,8 @@ def explain_exclusion(spec: JobSpec, user: str, node: Node) -> str:
         return f"does not support {spec.executor} jobs"
     if support.max_tasks == 0:
         return "accepts no batch tasks"
+    if violation := container_violation(support, spec.image, spec.network):
+        return violation
     if violation := allowlist_violation(node.task_allowlist, spec.requirement.pool, "process", user):
         return violation
     return next(iter(unmet_requirements(spec.requirement, node)), "")
@@ -39,7 +41,7 @@ def explain_exclusion(spec: JobSpec, user: str, node: Node) -> str:
 
 def get_placement_key(spec: JobSpec) -> Hashable:
     """Return the part of a job that `explain_exclusion` reads."""
-    return spec.executor, spec.requirement
+    return spec.executor, spec.requirement, spec.image, spec.network
 
 
 def allows_more_time(job: ActiveJob, node: Node, others: Iterable[Node]) -> bool:

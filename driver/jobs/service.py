@@ -166,7 +166,8 @@ class JobService:
         """Return the tasks that run on a node."""
         leases = self.dispatcher.list_leases(node)
         return [
-            RunningTask(job.user, job.id, lease.index, job.spec.executor, lease.started_at) for lease, job in leases
+            RunningTask(job.user, job.id, lease.index, job.spec.executor, lease.started_at, job.spec.image)
+            for lease, job in leases
         ]
 
     def list_demand(self) -> list[Demand]:

@@ -85,7 +85,9 @@ class AllocationManager:
         self.library = LibraryManager(self.builder, resources.enabled, self, hooks.report_library)
         transfers = DriverTransfers(batch_hooks.get_identity, resources)
         self.batch = BatchManager(
-            NodeServices(resources, sandboxes, self.builder, transfers, cuda), batch_hooks, self.update
+            NodeServices(resources, sandboxes, self.builder, transfers, cuda, batch_hooks.images),
+            batch_hooks,
+            self.update,
         )
         self.accepts_new = True
         """Whether new allocations are created. This is false during an eviction."""

@@ -14,6 +14,7 @@ from typing import Protocol
 from computemesh.exceptions import ComputeMeshError, InvalidJobError, RequestRejectedError
 from computemesh.models import batch
 from computemesh.models.batch import JobFile, JobSpec
+from computemesh.node_agent.batch.containers import assign_gpus
 from computemesh.node_agent.batch.executors import EXECUTORS, TaskFailedError
 from computemesh.node_agent.batch.job import JobEnvironment, LocalJob
 from computemesh.node_agent.batch.messages import WORK_DIRECTORY, Exited, RunTask
@@ -61,6 +62,8 @@ class Attempt:
         self.task, self.job, self._host = task, job, host
         self.pid: int | None = None
         """The root of the task's process tree, once it runs."""
+        self.image = ""
+        """The container image, once the job's settings are known."""
         self._seconds = 0.0
         self._outputs: list[JobFile] = []
         self._unsent, self._tail = bytearray(), ""
@@ -99,6 +102,7 @@ class Attempt:
         job = self.job
         spec = await asyncio.shield(job.spec)
         self._host.check_job(job.user, spec)
+        self.image = spec.image
         environment = await job.prepare(spec, self._report_progress)
         files = (*spec.inputs, *self.task.inputs)
         with job.inputs.hold(files):
@@ -126,12 +130,15 @@ class Attempt:
             "MESH_TASK": str(task.index),
             "MESH_ATTEMPT": str(task.attempt),
         }
+        if (container := environment.container) is not None:
+            container, variables = assign_gpus(container, spec, variables)
         return RunTask(
             directory=f"{runner.tree.sandbox.tasks}/{self._directory}",
             command=EXECUTORS[spec.executor].build_command(spec, environment.python),
             variables=variables,
             stdin=task.payload,
             inputs=inputs,
+            container=container,
             outputs=spec.outputs,
         )
 
@@ -205,7 +212,7 @@ def check_limits(spec: JobSpec, owner_timeout: float | None, seconds: float, cpu
 def get_result(spec: JobSpec, exited: Exited) -> str:
     """Return the result of a command as JSON text. Raise `TaskFailedError` if the command has failed."""
     if exited.code:
-        hint = " It may have exceeded the node's memory limit." if exited.code == -9 else ""
+        hint = " It may have exceeded the node's memory limit." if exited.code == (137 if spec.image else -9) else ""
         raise TaskFailedError(f"The task {describe_exit(exited.code)}.{hint}")
     if exited.unmatched:
         raise TaskFailedError(f"The task wrote no file that matches the output {exited.unmatched[0]!r:.200}.")

@@ -43,6 +43,8 @@ class ShellExecutor:
 
     def build_command(self, spec: JobSpec, python: str) -> tuple[str, ...]:
         """Return the command that runs the shell. The job's arguments become ``$1``, ``$2`` and so on."""
+        if not spec.command:
+            return "", *spec.arguments  # selects the image's entry point
         if sys.platform == "win32":
             return "cmd.exe", "/d", "/c", spec.command, *spec.arguments
         return "/bin/sh", "-c", spec.command, "sh", *spec.arguments

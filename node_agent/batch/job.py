@@ -7,11 +7,14 @@ import sys
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
+from pathlib import Path
 
 from computemesh.environments.builder import EnvironmentBuilder
 from computemesh.models.batch import JobSpec
 from computemesh.node_agent.allocations.sandboxes import SandboxFactory
+from computemesh.node_agent.batch import containers
 from computemesh.node_agent.batch.files import DriverTransfers, InputCache
+from computemesh.node_agent.batch.messages import Container
 from computemesh.node_agent.batch.supervisor import RunnerSupervisor
 from computemesh.node_agent.resources.manager import ResourceManager
 from computemesh.node_agent.worker.supervisor import get_python_variables
@@ -29,6 +32,7 @@ class NodeServices:
     builder: EnvironmentBuilder
     transfers: DriverTransfers
     cuda: tuple[int, int]
+    images: Path  # The directory for container images.
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,6 +42,7 @@ class JobEnvironment:
     python: str = sys.executable
     variables: dict[str, str] = field(default_factory=dict)
     readable: tuple[str, ...] = ()
+    container: Container | None = None
 
 
 class LocalJob:
@@ -102,6 +107,11 @@ class LocalJob:
         services = self.services
         services.sandboxes.prepare()
         self.inputs.create_directory()
+        if spec.image:
+            container = containers.describe_container(spec, self.inputs.sandbox, services.images)
+            progress(f"checking for the image {spec.image}")
+            container = await containers.prepare_image(container, self.user, services.resources, services.sandboxes)
+            return JobEnvironment("python3", services.resources.environment, container=container)
         if spec.environment is None:
             return JobEnvironment()
         prepared = await services.builder.prepare(self.user, self._build_key, spec.environment, progress, services.cuda)
@@ -117,10 +127,12 @@ class LocalJob:
 
     def _start_runner(self, spec: JobSpec, environment: JobEnvironment) -> RunnerSupervisor:
         services = self.services
-        sandbox = services.sandboxes.create(self.user).with_readable(
-            (*environment.readable, str(self.inputs.sandbox.work))
-        )
-        runner = RunnerSupervisor(services.resources, services.sandboxes, self.user, sandbox, spec.slots)
+        if has_container := environment.container is not None:
+            sandbox = containers.create_podman_sandbox(services.sandboxes, self.user)
+        else:
+            readable = (*environment.readable, str(self.inputs.sandbox.work))
+            sandbox = services.sandboxes.create(self.user).with_readable(readable)
+        runner = RunnerSupervisor(services.resources, services.sandboxes, self.user, sandbox, spec.slots, has_container)
         self._runners.add(runner)
         runner.process.add_done_callback(lambda _: self._runners.discard(runner))
         return runner

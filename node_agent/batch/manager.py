@@ -7,6 +7,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 
 from computemesh.exceptions import ComputeMeshError
 from computemesh.models.batch import JobSpec
@@ -14,7 +15,8 @@ from computemesh.models.node import ALLOW_ALL_TASKS, BatchSupport, NodeInfo, Tas
 from computemesh.node_agent.batch.attempt import Attempt
 from computemesh.node_agent.batch.executors import EXECUTORS
 from computemesh.node_agent.batch.job import LocalJob, NodeServices
-from computemesh.placement.filters import allowlist_violation
+from computemesh.node_agent.batch.podman import explain_missing_programs
+from computemesh.placement.filters import allowlist_violation, container_violation
 from computemesh.policy.model import Policy
 from computemesh.protocol.base import Message
 from computemesh.protocol.batch import (
@@ -40,6 +42,7 @@ class BatchHooks:
     send: Callable[[Message], bool]  # Returns False if the driver is not connected.
     get_info: Callable[[], NodeInfo]  # Returns the inventory under the current policy.
     get_identity: Callable[[], Identity]
+    images: Path  # The directory for container images.
 
 
 class BatchAllocation:
@@ -188,13 +191,15 @@ class BatchManager:
 
     def check_job(self, user: str, spec: JobSpec) -> None:
         """Raise a `ComputeMeshError` if the owner does not allow a job."""
-        if violation := allowlist_violation(self._allowlist, spec.requirement.pool, "process", user):
+        violation = allowlist_violation(self._allowlist, spec.requirement.pool, "process", user)
+        if violation := violation or container_violation(self._support, spec.image, spec.network):
             raise ComputeMeshError(f"The node {violation}.")
 
     def assign_devices(self, lease: str, spec: JobSpec) -> dict[str, str]:
         """Return the environment variables that select a task's devices."""
         info = self._hooks.get_info()
-        variables: dict[str, str] = dict.fromkeys(DEVICE_VARIABLES, info.device)
+        device = "cpu" if spec.image and not spec.requirement.gpu else info.device
+        variables: dict[str, str] = dict.fromkeys(DEVICE_VARIABLES, device)
         if spec.requirement.gpu:
             suitable = [index for index, gpu in enumerate(info.gpus) if gpu.vram >= spec.requirement.vram]
             self._gpus[lease] = gpus = select_gpus(suitable, spec.requirement.gpu, self._gpus.values())
@@ -265,7 +270,8 @@ def describe_support(policy: Policy) -> BatchSupport:
     """Return the batch tasks that this node runs under `policy`."""
     max_tasks = None if policy.max_batch_tasks == math.inf else int(policy.max_batch_tasks)
     timeout = None if policy.batch_timeout == math.inf else policy.batch_timeout
-    return BatchSupport(tuple(map(str, EXECUTORS)), max_tasks, timeout)
+    images = tuple(sorted(policy.images)) if policy.images and not explain_missing_programs() else ()
+    return BatchSupport(tuple(map(str, EXECUTORS)), max_tasks, timeout, images, policy.container_network)
 
 
 def select_gpus(suitable: Sequence[int], count: float, assigned: Iterable[Sequence[int]]) -> list[int]:

@@ -2,7 +2,26 @@
 
 from __future__ import annotations
 
+import msgspec
+
 from computemesh.protocol.base import Message
+
+
+class Container(msgspec.Struct, frozen=True):
+    """The settings of a task's container."""
+
+    image: str
+    images: str
+    """The directory of the node's image store."""
+    inputs: str
+    """The directory of the job's input files."""
+    user: int
+    """The container's user ID on the host."""
+    rootless: bool
+    network: bool
+    limits: dict[str, int]
+    """The fields of `computemesh.sandbox.layers.SandboxLimits`, whose import would delay the start of each runner."""
+    gpus: tuple[int, ...] = ()
 
 
 class RunTask(Message, frozen=True, kw_only=True, tag="run-task"):
@@ -17,6 +36,8 @@ class RunTask(Message, frozen=True, kw_only=True, tag="run-task"):
     """The read-only source of each input file, by its path in the working directory."""
     outputs: tuple[str, ...]
     """Glob patterns."""
+    container: Container | None = None
+    """If set, `command` and `variables` apply inside this container."""
 
 
 class Ready(Message, frozen=True, kw_only=True, tag="ready"):

@@ -2,6 +2,8 @@
 
 Starting a sandbox takes several times as long as a short script, so consecutive tasks share one. Tasks can interfere
 with this process, so the agent does not trust it and enforces all limits itself.
+
+The runner of a container job is not sandboxed. It has the agent's privileges, and only its containers run user code.
 """
 
 from __future__ import annotations
@@ -16,16 +18,18 @@ import sys
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from glob import iglob
+from itertools import chain
 from pathlib import Path
 from typing import IO
 
 import msgspec
 
 from computemesh.models.batch import MAX_FILES, MAX_LOG_HEAD, MAX_LOG_TAIL, MAX_RESULT_SIZE
-from computemesh.node_agent.batch.messages import WORK_DIRECTORY, Exited, Output, Ready, RunTask
+from computemesh.node_agent.batch import podman
+from computemesh.node_agent.batch.messages import WORK_DIRECTORY, Container, Exited, Output, Ready, RunTask
 from computemesh.node_agent.platforms import processes
 from computemesh.protocol.base import Message
-from computemesh.utils.directories import remove_tree
+from computemesh.utils.directories import remove_tree, walk
 
 MAX_COPIED_SIZE = 10**6
 """Bytes. A larger input is linked instead of copied, and is therefore read-only."""
@@ -84,18 +88,24 @@ def run_task(task: RunTask, send: Callable[[Message], None]) -> Exited:
     try:
         work.mkdir(parents=True)
         temporary.mkdir()
-        copies = _place_inputs(task.inputs, work)
+        copies = _place_inputs(task.inputs, work, task.container)
+        command = list(task.command)
+        if task.container is not None:
+            command = podman.build_run_command(task.container, command, task.variables, directory)
+            if not task.container.rootless:
+                for parent, name, _ in chain(walk(work), walk(temporary)):
+                    os.chown(name, task.container.user, task.container.user, dir_fd=parent, follow_symlinks=False)
         # Unlike a pipe, a file cannot block if the command does not read it.
         (payload := directory / "stdin").write_text(task.stdin + "\n", "utf-8")
         with payload.open("rb") as stdin:
             process = subprocess.Popen(
-                task.command,
+                command,
                 bufsize=0,
                 stdin=stdin,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.PIPE,
                 cwd=work,
-                env={**os.environ, "TMPDIR": str(temporary), **task.variables},
+                env=os.environ if task.container else {**os.environ, "TMPDIR": str(temporary), **task.variables},
                 start_new_session=True,
             )
     except OSError as error:
@@ -110,11 +120,20 @@ def run_task(task: RunTask, send: Callable[[Message], None]) -> Exited:
         processes.kill_children(KILL_TIMEOUT)
     for reader in readers:
         reader.join()
+    if task.container is not None:
+        _remove_links(work)
     outputs, unmatched = find_outputs(work, task.outputs, copies)
     return Exited(code=code, last_line=capture.close(), outputs=outputs, unmatched=unmatched)
 
 
-def _place_inputs(inputs: Mapping[str, str], work: Path) -> dict[str, _Stamp]:
+def _remove_links(directory: Path) -> None:
+    """Remove a container's symbolic links. Outside of it, they would lead to the host's files."""
+    for parent, name, status in walk(directory):
+        if stat.S_ISLNK(status.st_mode):
+            os.unlink(name, dir_fd=parent)
+
+
+def _place_inputs(inputs: Mapping[str, str], work: Path, container: Container | None) -> dict[str, _Stamp]:
     """Create the input files, and return the stamps of the copies."""
     copies = {}
     for name, source in inputs.items():
@@ -128,7 +147,7 @@ def _place_inputs(inputs: Mapping[str, str], work: Path) -> dict[str, _Stamp]:
             os.utime(path, (path.stat().st_mtime - 1,) * 2)
             copies[name] = _get_stamp(path.stat())
         else:
-            path.symlink_to(source)
+            path.symlink_to(Path(podman.INPUT_MOUNT, Path(source).name) if container else source)
     return copies
 
 
@@ -181,6 +200,8 @@ def _main() -> None:
         task = msgspec.json.decode(line, type=RunTask)
         if previous is not None:
             remove_tree(previous)  # The agent has uploaded its outputs.
+        elif task.container is not None:
+            podman.set_up(task.container)
         previous = Path(task.directory)
         send(run_task(task, send))
 

@@ -11,7 +11,7 @@ from typing import cast
 from computemesh.exceptions import ComputeMeshError
 from computemesh.models.batch import MAX_RESULT_SIZE
 from computemesh.node_agent.allocations.sandboxes import SandboxFactory
-from computemesh.node_agent.batch import messages
+from computemesh.node_agent.batch import messages, podman
 from computemesh.node_agent.monitor.accounting import sample_tree
 from computemesh.node_agent.resources.manager import ResourceManager
 from computemesh.protocol.channel import AsyncChannel
@@ -30,12 +30,21 @@ class RunnerStartError(ComputeMeshError):
 
 
 class RunnerSupervisor:
-    """One runner, which occupies `slots` slots while it runs a task. It starts at once. Its messages are untrusted."""
+    """One runner, which occupies `slots` slots while it runs a task. It starts at once. Its messages are untrusted.
+
+    With `containers`, the runner is not confined, so each of its tasks must have a container.
+    """
 
     def __init__(
-        self, resources: ResourceManager, sandboxes: SandboxFactory, user: str, sandbox: Sandbox, slots: int
+        self,
+        resources: ResourceManager,
+        sandboxes: SandboxFactory,
+        user: str,
+        sandbox: Sandbox,
+        slots: int,
+        containers: bool = False,
     ) -> None:
-        self._resources, self._sandboxes = resources, sandboxes
+        self._resources, self._sandboxes, self._containers = resources, sandboxes, containers
         self.tree = resources.add_tree(user, sandbox)
         self.tree.slots = slots
         self._ready: asyncio.Future[AsyncChannel] = asyncio.get_running_loop().create_future()
@@ -82,7 +91,10 @@ class RunnerSupervisor:
     async def _run(self) -> int:
         self._sandboxes.prepare()
         self.tree.prepare()
-        return await self.tree.run([sys.executable, "-m", RUNNER_MODULE], self._connect)
+        command = [sys.executable, "-m", RUNNER_MODULE]
+        if self._containers:
+            return await self.tree.run(podman.isolate(command), self._connect, confined=False)
+        return await self.tree.run(command, self._connect)
 
     def _clean_up(self, process: asyncio.Task[int]) -> None:
         self._resources.remove_tree(self.tree)

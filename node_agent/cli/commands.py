@@ -123,8 +123,9 @@ def status(as_json: bool, home: Path | None) -> None:
     for allocation in reply.get("allocations", ()):
         usage = f"{format_count(allocation['slots'], 'slot')}, {format_count(allocation['running'], 'task')}"
         click.echo(f"  {allocation['user']} (cluster {allocation['cluster']}): {allocation['state']}, {usage}")
-    for (user, job), count in Counter((task["user"], task["job"]) for task in reply.get("batch_tasks", ())).items():
-        click.echo(f"  {user} ({job}): {format_count(count, 'batch task')}")
+    jobs = Counter((task["user"], task["job"], task.get("image")) for task in reply.get("batch_tasks", ()))
+    for (user, job, image), count in jobs.items():
+        click.echo(f"  {user} ({job}): {format_count(count, 'batch task')}{f' in the image {image}' if image else ''}")
     if reply["policy_error"]:
         click.secho(f"The policy file is invalid. Using the last valid policy. {reply['policy_error']}", fg="yellow")
     if reply.get("migration_policy_unmet"):

@@ -1,4 +1,4 @@
-"""``mesh doctor``, which checks workspaces and migration. Imports are deferred to keep ``mesh --help`` fast."""
+"""``mesh doctor``, which checks workspaces, containers and migration. Deferred imports keep ``mesh --help`` fast."""
 
 from __future__ import annotations
 
@@ -26,10 +26,10 @@ import click
 )
 @click.option("--disable-migration", "disable", is_flag=True, help="Remove the migration service. Requires root.")
 def doctor(install: bool, enable: bool, users: tuple[str, ...], key: str, disable: bool) -> None:
-    """Check whether tasks on this machine can mount workspaces and migrate, or set that up.
+    """Check whether tasks on this machine can mount workspaces, run containers and migrate, or set that up.
 
-    The checks make a test mount, and snapshot and restore a small process. The exit status is 1 if migration is not
-    available. Migration is optional: all other features work without it.
+    The checks make a test mount, start a container, and snapshot and restore a small process. The exit status is 1 if
+    migration is not available. Migration is optional: all other features work without it.
     """
     from computemesh.node_agent.migration import MigrationError
 
@@ -43,6 +43,7 @@ def doctor(install: bool, enable: bool, users: tuple[str, ...], key: str, disabl
         else:
             if sys.platform == "linux":
                 _check_workspaces(install)
+                _check_containers()
             _check_migration(install)
     except MigrationError as error:
         summary = "Cannot configure the migration service" if enable or disable else "Migration is not available"
@@ -77,6 +78,15 @@ def _check_workspaces(install: bool) -> None:
     with tempfile.TemporaryDirectory(prefix="computemesh-doctor-") as home:
         reason = mount.probe_mount(select_sandbox(Path(home), 2**30))
     click.echo(f"Tasks cannot mount workspaces: {reason}." if reason else "Tasks can mount workspaces.")
+
+
+def _check_containers() -> None:
+    from computemesh.node_agent.batch.containers import explain_unavailable
+
+    if reason := explain_unavailable():
+        click.echo(f"Containers are not available: {reason}.")
+    else:
+        click.echo("Podman works. Containers run if the policy field `images` allows them.")
 
 
 def _install_fuse() -> None:

@@ -140,6 +140,7 @@ class ProcessTree:
         communicate: Callable[[Process], Awaitable[object]],
         variables: Mapping[str, str] | None = None,
         mounts: launcher.WorkspaceMounts | None = None,
+        confined: bool = True,
     ) -> int:
         """Run a command until it exits, then kill its remaining processes and delete its files.
 
@@ -155,6 +156,8 @@ class ProcessTree:
             Additional environment variables. They take effect only after the process is restricted.
         mounts
             The workspace to mount at the sandbox's `Sandbox.mounts`.
+        confined
+            False leaves a trusted command the agent's privileges. The node's limits still apply.
 
         Returns
         -------
@@ -168,7 +171,7 @@ class ProcessTree:
             # The launcher waits for its configuration, so no process can start outside the cgroup.
             resources.adopt(self, process.pid, join_cgroup=True)
             self.restart_throttle()
-            confinement = None if self.sandbox.layer is Layer.OFF else self.sandbox.confinement
+            confinement = self.sandbox.confinement if confined and self.sandbox.layer is not Layer.OFF else None
             parent_pid = 1 if bubblewrap else os.getpid()  # bubblewrap's init process is PID 1 in the sandbox
             config = launcher.LaunchConfig(
                 parent_pid, lowers_priority(), resources.dedicated, confinement, dict(variables or {}), mounts

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -12,10 +14,25 @@ import pytest
 
 from computemesh.node_agent.control_server import send_command
 from computemesh.testing import MeshHarness, wait_for
+from computemesh.utils.directories import remove_tree
 from tests.system.conftest import new_cluster, restore_nodes
+from tests.system.images import ALLOW_IMAGES, IMAGE, import_image, require_podman
 from tests.system.jobs import User, find_task_processes, set_policy
 
 pytestmark = pytest.mark.e2e
+
+POLICY = f"""{ALLOW_IMAGES}
+idle-after = "0 s"
+resume-after = "0 s"
+evict-after = "1 h"
+owner-cpu-threshold = "100 %"
+min-battery = "0 %"
+max-temperature = "120 °C"
+reserved-memory = "0 B"
+allow-metered = true
+"""
+"""The node is not dedicated, so that it can be suspended. This policy ignores the state of the test machine."""
+SUSPENSION = 10
 
 
 @dataclass(frozen=True)
@@ -59,12 +76,20 @@ EXECUTORS = {
         copy="cat data/in.csv > out.csv",
     ),
 }
+EXECUTORS["container"] = replace(EXECUTORS["shell"], start=partial(User.shell, image=IMAGE))
+
+
+def apply_policy(mesh: MeshHarness, text: str = "", suspend: bool = False) -> None:
+    set_policy(mesh, "desk", f'{POLICY}reserved-disk = "{"1000 PB" if suspend else "0 B"}"\n{text}')
 
 
 @pytest.fixture(scope="module")
 def mesh(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MeshHarness]:
     with new_cluster(tmp_path_factory.mktemp("mesh")) as cluster:
+        cluster.node_options = ("--not-dedicated", "--threads", "1", "--memory", "1GB")
         cluster.start_driver()
+        cluster.get_home("desk").mkdir(parents=True, exist_ok=True)
+        apply_policy(cluster)
         cluster.start_nodes("desk")
         yield cluster
 
@@ -74,9 +99,20 @@ def ada(mesh: MeshHarness) -> User:
     return User(mesh.login("ada"))
 
 
+@pytest.fixture(scope="module")
+def image(mesh: MeshHarness) -> Iterator[None]:
+    require_podman()
+    import_image(mesh.get_home("desk"))
+    yield
+    remove_tree(mesh.get_home("desk") / "images")
+
+
 @pytest.fixture(params=EXECUTORS)
 def programs(request: pytest.FixtureRequest, mesh: MeshHarness, ada: User) -> Iterator[Programs]:
+    if request.param == "container":
+        request.getfixturevalue("image")
     yield EXECUTORS[request.param]
+    apply_policy(mesh)
     for job in ada.list_jobs():
         ada.cancel(job.id)
     restore_nodes(mesh, "desk")
@@ -132,7 +168,31 @@ def test_cancel_kills_tree(ada: User, programs: Programs) -> None:
     wait_until_gone(job)
 
 
-def test_owner_suspends_and_evicts(mesh: MeshHarness, ada: User, programs: Programs) -> None:
+def suspend(mesh: MeshHarness, job: str) -> list[psutil.Process]:
+    """Suspend the node, and return the job's processes once all of them have stopped."""
+
+    def find_stopped() -> list[psutil.Process]:
+        processes = find_task_processes(job)
+        return processes if all(process.status() == psutil.STATUS_STOPPED for process in processes) else []
+
+    apply_policy(mesh, suspend=True)
+    wait_for(lambda: mesh.node("desk")["harvest"] == "suspended", "the suspension")
+    return wait_for(find_stopped, "the task's processes to stop")
+
+
+def test_owner_suspends(mesh: MeshHarness, ada: User, programs: Programs) -> None:
+    wait_until_spinning(job := programs.start(ada, programs.spin, retries=0, timeout=SUSPENSION))
+    processes = suspend(mesh, job)
+    time.sleep(SUSPENSION)  # The timeout would expire if this counted.
+    assert ada.get(job).counts.running == 1
+    assert {process.status() for process in processes} == {psutil.STATUS_STOPPED}
+    apply_policy(mesh)
+    wait_for(lambda: all(process.status() != psutil.STATUS_STOPPED for process in processes), "the task to resume")
+    (task,) = ada.tasks(job)
+    assert f"timeout of {SUSPENSION} s" in task.error
+
+
+def test_owner_evicts(mesh: MeshHarness, ada: User, programs: Programs) -> None:
     wait_until_spinning(job := programs.start(ada, programs.spin, retries=0))
     send_command(mesh.get_home("desk") / "node", "pause")
     wait_until_gone(job)
@@ -143,19 +203,22 @@ def test_owner_suspends_and_evicts(mesh: MeshHarness, ada: User, programs: Progr
 
 
 def test_owner_timeout(mesh: MeshHarness, ada: User, programs: Programs) -> None:
-    set_policy(mesh, "desk", 'batch-timeout = "2 s"')
+    apply_policy(mesh, 'batch-timeout = "2 s"')
     try:
         wait_for(lambda: mesh.node("desk")["info"]["batch"]["timeout"] == 2, "the new policy")
         (task,) = ada.tasks(job := programs.start(ada, programs.spin, retries=0, timeout=600))
     finally:
-        set_policy(mesh, "desk", "")
+        apply_policy(mesh)
         wait_for(lambda: mesh.node("desk")["info"]["batch"]["timeout"] is None, "the old policy")
     assert "the timeout that the node's owner has set" in task.error
     wait_until_gone(job)
 
 
-def test_agent_crash_leaves_no_process(mesh: MeshHarness, ada: User, programs: Programs) -> None:
+@pytest.mark.parametrize("suspended", [False, True])
+def test_agent_crash_leaves_no_process(mesh: MeshHarness, ada: User, programs: Programs, suspended: bool) -> None:
     wait_until_spinning(job := programs.start(ada, programs.spin, retries=0))
+    if suspended:
+        suspend(mesh, job)
     agent = mesh.processes.pop("desk")
     agent.kill()
     agent.wait()
