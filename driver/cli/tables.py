@@ -140,6 +140,11 @@ def _format_slots_by_user(allocations: Iterable[Mapping[str, Any]]) -> str:
     return ", ".join(f"{user} ({count})" for user, count in slots.most_common() if count) or "-"
 
 
+def _format_batch_task(task: Mapping[str, Any]) -> str:
+    image = f" in the image {task['image']}" if task.get("image") else ""
+    return f"{task['user']}: task {task['index']} of {task['job']} ({task['executor']}){image}"
+
+
 def _format_allocation(allocation: Mapping[str, Any]) -> str:
     slots = f"{allocation['running']} running, {format_count(allocation['slots'], 'slot')}"
     parts = (allocation["state"], slots, allocation["worker"], allocation["error"] or allocation["progress"])
@@ -265,6 +270,7 @@ def show_node(node: Mapping[str, Any]) -> None:
         "reason": node["harvest_reason"] or "-",
         "accepts": _format_allowlist(node["task_allowlist"]),
         "workers": "\n".join(map(_format_allocation, node["allocations"])) or "none",
+        "batch tasks": "\n".join(map(_format_batch_task, node.get("batch_tasks", ()))) or "none",
         "machine": f"{info['hostname']}, {info['system'] or info['os']}, {info['architecture']}, "
         f"Python {info['python']}" + (f", in a container ({info['container']})" if info["container"] else ""),
         "resources": f"{info['cores']:g} cores ({info['cpu_model']}), "

@@ -15,6 +15,7 @@ from computemesh.exceptions import ComputeMeshError
 from computemesh.node_agent.batch.containers import explain_unavailable
 from computemesh.node_agent.control_server import send_command
 from computemesh.testing import MeshHarness, wait_for
+from computemesh.testing.harness import run_cli
 from computemesh.utils.directories import remove_tree
 from tests.system.conftest import new_cluster
 from tests.system.images import ALLOW_IMAGES, IMAGE, Registry, import_image, require_podman, serve_registry
@@ -135,6 +136,7 @@ def test_running_container(mesh: MeshHarness, ada: User) -> None:
 
         assert get_images(ada) == [task["image"] for task in mesh.node("desk")["batch_tasks"]] == [IMAGE]
         assert get_images(User(mesh.login("grace"))) == [""]
+        assert IMAGE in run_cli("node", "desk", "--home", str(mesh.home)).stdout
         assert send_command(mesh.get_home("desk") / "node", "status")["batch_tasks"][0]["image"] == IMAGE
     finally:
         ada.cancel(job)
