@@ -62,10 +62,10 @@ def list_running_tasks(
 def list_node_tasks(
     jobs: JobService, user: str | None, node: str, processes: Sequence[ProcessInfo]
 ) -> list[dict[str, Any]]:
-    """Return the running tasks of a node with their usage. Those of other users have no job ID and no index."""
+    """Return the running tasks of a node with their usage. Those of other users have no job ID, index or image."""
     now, usage, rows = time.time(), sum_usage_by_task(processes), []
     for task in jobs.describe_node(node):
-        hidden = {} if user in (None, task.user) else {"job": "", "index": None}
+        hidden = {} if user in (None, task.user) else {"job": "", "index": None, "image": ""}
         used = usage.get((BATCH_CLUSTER_PREFIX + task.user, f"{task.job} {task.index}"), {"cpu": None, "memory": None})
         seconds = round(max(0.0, now - task.started_at), 1)
         rows.append({**to_builtins(task), **used, "node": node, "seconds": seconds, **hidden})

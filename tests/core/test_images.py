@@ -6,12 +6,14 @@ from dataclasses import asdict
 from itertools import product
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import msgspec
 import pytest
 
+from computemesh.driver.dashboard.batch import list_node_tasks
 from computemesh.exceptions import ConfigurationError, InvalidJobError
-from computemesh.models.batch import ExecutorKind, JobRequest, JobSpec, TaskSpec, validate_request
+from computemesh.models.batch import ExecutorKind, JobRequest, JobSpec, RunningTask, TaskSpec, validate_request
 from computemesh.models.images import intersect_patterns, is_image_allowed
 from computemesh.models.requirements import parse_requirement
 from computemesh.node_agent.batch import podman
@@ -94,3 +96,9 @@ def test_runtime_annotation(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(podman, "_call", lambda _: '[{"Id": "1", "Annotations": {"run.oci.hooks.stdout": "/etc/x"}}]')
     with pytest.raises(podman.ContainerError, match="annotation"):
         podman.pull(CONTAINER)
+
+
+def test_dashboard_hides_images() -> None:
+    jobs = Mock(describe_node=lambda _: [RunningTask("ada", "job-1", 0, ExecutorKind.SHELL, 0.0, "a.io/x")])
+    images = [list_node_tasks(jobs, user, "desk", ())[0]["image"] for user in (None, "ada", "grace")]
+    assert images == ["a.io/x", "a.io/x", ""]
