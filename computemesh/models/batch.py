@@ -12,6 +12,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import PurePosixPath
+from typing import Literal
 
 import msgspec
 
@@ -38,6 +39,8 @@ MAX_TEXT_SIZE = 100_000
 MAX_CONTAINER_VARIABLE_SIZE = 60_000
 """Bytes. Podman reads variables from a file, whose lines must be shorter than 64 KiB."""
 MAX_PATH_SIZE = 1000
+SQL_OUTPUT = "result.parquet"
+"""The output file of each task of an SQL job."""
 JOB_ID = re.compile(r"job-[0-9a-f]{10}")
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}")
 _VARIABLE = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
@@ -50,6 +53,7 @@ class ExecutorKind(StrEnum):
 
     SCRIPT = "script"  # The path of a Python script among the job's inputs.
     SHELL = "shell"  # A command line for ``sh -c``.
+    SQL = "sql"  # A DuckDB query. `JobSpec.sql` has its settings.
 
 
 class TaskState(StrEnum):
@@ -77,6 +81,33 @@ class JobFile:
     size: int
 
 
+@dataclass(frozen=True, slots=True)
+class SqlColumn:
+    """A column, with the name of its DuckDB type."""
+
+    name: str
+    type: str
+
+
+@dataclass(frozen=True, slots=True)
+class SqlSettings:
+    """The settings of an SQL job. The submitter determines all types, so that they are the same for every task.
+
+    A task's payload has its input files as the list ``files``.
+    """
+
+    format: Literal["parquet", "csv", "json"]
+    input_columns: tuple[SqlColumn, ...]
+    result_columns: tuple[SqlColumn, ...]
+    stored_types: tuple[str, ...]
+    """For each result column, a type that holds its values exactly in a Parquet file."""
+    partition_keys: tuple[str, ...] = ()
+    """The input columns whose values are in the names of directories."""
+    time_zone: str = "UTC"
+    combine: str = ""
+    """The query that a client runs on the results of all tasks."""
+
+
 class JobSpec(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The settings that all tasks of a job share. Only the job's user and the nodes that run it can read them."""
 
@@ -100,6 +131,7 @@ class JobSpec(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The container image in which the command runs. With an image, an empty shell command selects the image's own."""
     network: bool = False
     """Whether the container has network access. Tasks without an image always have it."""
+    sql: SqlSettings | None = None
 
     @property
     def slots(self) -> int:
@@ -355,6 +387,13 @@ def _validate_spec(spec: JobSpec) -> None:
     validate_files(spec.inputs, "The job")
     if spec.executor is ExecutorKind.SCRIPT and all(file.path != spec.command for file in spec.inputs):
         raise InvalidJobError(f"The script {spec.command!r:.200} is not among the job's inputs. Add it.")
+    if (spec.executor is ExecutorKind.SQL) != (spec.sql is not None):
+        raise InvalidJobError("Every SQL job needs SQL settings, and no other job can have them. Use `mesh sql`.")
+    if (size := len(msgspec.json.encode(spec.sql))) > MAX_TEXT_SIZE:
+        raise InvalidJobError(
+            f"The column definitions and the combining query have {format_size(size)}, but the limit is "
+            f"{format_size(MAX_TEXT_SIZE)}. Use fewer columns."
+        )
     if len(spec.outputs) > 100:
         raise InvalidJobError(f"The job has {len(spec.outputs)} output patterns. Use at most 100, with wildcards.")
     for pattern in spec.outputs:

@@ -120,12 +120,14 @@ class Attempt:
     def _build_request(
         self, runner: RunnerSupervisor, spec: JobSpec, environment: JobEnvironment, inputs: dict[str, str]
     ) -> RunTask:
-        task = self.task
+        task, capacity = self.task, self.job.services.resources.capacity
+        memory = spec.requirement.ram or capacity.memory * spec.slots // max(spec.slots, capacity.cpu.threads)
         variables = {
             **environment.variables,
             **dict.fromkeys(THREAD_VARIABLES, str(spec.slots)),
             **spec.variables,
             **self._host.assign_devices(task.lease, spec),
+            "MESH_MEMORY": str(memory),
             "MESH_JOB": task.job,
             "MESH_TASK": str(task.index),
             "MESH_ATTEMPT": str(task.attempt),

@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import json
+import re
 import sys
+from importlib.resources import files
 from typing import Protocol
 
-from computemesh.models.batch import ExecutorKind, JobSpec, is_json
+import msgspec
+
+from computemesh.models.batch import SQL_OUTPUT, ExecutorKind, JobSpec, is_json
 
 
 class TaskFailedError(Exception):
@@ -54,4 +58,27 @@ class ShellExecutor:
         return line.strip() if is_json(line) else json.dumps(line or None, ensure_ascii=False)
 
 
-EXECUTORS: dict[ExecutorKind, Executor] = {ExecutorKind.SCRIPT: ScriptExecutor(), ExecutorKind.SHELL: ShellExecutor()}
+class SqlExecutor:
+    """Runs a DuckDB query, which writes a Parquet file. The result is the number of rows."""
+
+    def __init__(self) -> None:
+        # The job's environment has only DuckDB, so the program is passed as text.
+        self._program = files(__package__).joinpath("sql_task.py").read_text("utf-8")
+
+    def build_command(self, spec: JobSpec, python: str) -> tuple[str, ...]:
+        """Return the command that runs the query."""
+        settings = msgspec.json.encode(spec.sql).decode()
+        return python, "-P", "-c", self._program, spec.command, settings, SQL_OUTPUT, str(spec.slots)
+
+    def parse_result(self, line: str) -> str:
+        """Return `line` if it is a number of rows."""
+        if not re.fullmatch(r"0|[1-9][0-9]{0,18}", line):
+            raise TaskFailedError(f"The query did not report its number of rows: {line:.200}")
+        return line
+
+
+EXECUTORS: dict[ExecutorKind, Executor] = {
+    ExecutorKind.SCRIPT: ScriptExecutor(),
+    ExecutorKind.SHELL: ShellExecutor(),
+    ExecutorKind.SQL: SqlExecutor(),
+}
