@@ -42,6 +42,7 @@ __all__ = [
     "resume",
     "run",
     "set_env_vars",
+    "sql",
     "submit",
     "task",
     "upload",

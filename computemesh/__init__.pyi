@@ -14,6 +14,7 @@ from .kernel.client.jobs import Job as Job
 from .kernel.client.jobs import job as job
 from .kernel.client.jobs import jobs as jobs
 from .kernel.client.jobs import keep as keep
+from .kernel.client.sql import sql as sql
 from .kernel.client.submit import as_completed as as_completed
 from .kernel.client.submit import cancel as cancel
 from .kernel.client.submit import executions as executions

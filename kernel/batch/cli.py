@@ -1,4 +1,4 @@
-"""The ``mesh submit``, ``mesh jobs`` and ``mesh credits`` commands."""
+"""The ``mesh submit``, ``mesh sql``, ``mesh jobs`` and ``mesh credits`` commands."""
 
 from __future__ import annotations
 
@@ -23,6 +23,9 @@ REQUEST_TIMEOUT = 30.0
 with_home = home_option("Directory with the credentials of the mesh to use.")
 with_job = click.argument("job")
 with_wait = click.option("--wait", is_flag=True, help="Show progress until the job ends, and print its results.")
+with_out = click.option(
+    "--out", type=click.Path(path_type=Path), metavar="FILE", help="Write the table of an SQL job to a Parquet file."
+)
 _REQUIREMENT_OPTIONS = (
     click.option("--cpu", metavar="N", help="CPU cores per task."),
     click.option("--ram", metavar="SIZE", help="Memory per task, such as 16GB."),
@@ -59,6 +62,24 @@ def _limit_option(name: str, help_text: str) -> Callable[[CommandT], CommandT]:
     return click.option(name, metavar="TIME", callback=_parse_limit, help=help_text)
 
 
+_JOB_OPTIONS = (
+    click.option("--name", default="", help="A name that other commands accept instead of the job's ID."),
+    _limit_option("--timeout", "Limit for the run time of each attempt, such as 30 (seconds) or 5min."),
+    _limit_option("--cpu-timeout", "Limit for the CPU time of all processes of an attempt."),
+    click.option("--retries", type=int, default=2, show_default=True, help="Attempts after a task's first failure."),
+    click.option(
+        "--idempotency-key", default="", metavar="KEY", help="Repeating a submission with KEY creates no job."
+    ),
+)
+
+
+def with_job_options(command: CommandT) -> CommandT:
+    """Add the options for the name, the limits and the retries of a job."""
+    for option in reversed(_JOB_OPTIONS):
+        command = option(command)
+    return command
+
+
 def connect(home: Path | None, prefer_admin: bool = False) -> JobClient:
     """Return a client with the credentials in `home`, or by default with those of the environment."""
     from computemesh.net.api_client import DriverClient
@@ -70,7 +91,7 @@ def connect(home: Path | None, prefer_admin: bool = False) -> JobClient:
 
 def _open_job(home: Path | None, reference: str, manage: bool = False) -> tuple[JobClient, BatchJob]:
     """Find a job. With `manage`, an administrator who is also logged in as a user finds those of other users."""
-    from computemesh.kernel.batch.handle import BatchJob
+    from computemesh.kernel.batch.sql_job import create_handle
     from computemesh.models.batch import JOB_ID
 
     client = connect(home)
@@ -80,7 +101,7 @@ def _open_job(home: Path | None, reference: str, manage: bool = False) -> tuple[
         if not manage or error.status != 404 or not JOB_ID.fullmatch(reference):
             raise
         info = (client := connect(home, prefer_admin=True)).get(reference)
-    return client, BatchJob(client, info)
+    return client, create_handle(client, info)
 
 
 def report_submission(client: JobClient, info: JobInfo, wait: bool, as_json: bool) -> None:
@@ -105,7 +126,6 @@ def report_submission(client: JobClient, info: JobInfo, wait: bool, as_json: boo
 @click.argument("arguments", nargs=-1, metavar="[SCRIPT] [-- ARGS...]")
 @click.option("--shell", metavar="COMMAND", help="Run a shell command instead of a script. ARGS become $1, $2, ...")
 @click.option("--payloads", type=click.File("rb"), help="A JSON array or JSON Lines of objects. Use - for stdin.")
-@click.option("--name", default="", help="A name that other commands accept instead of the job's ID.")
 @with_wait
 @with_json
 @click.option(
@@ -125,10 +145,7 @@ def report_submission(client: JobClient, info: JobInfo, wait: bool, as_json: boo
 )
 @click.option("--pass-env", metavar="NAME", multiple=True, help="Copy a variable, or a pattern such as 'AWS_*'.")
 @click.option("--no-env", is_flag=True, help="Use the nodes' own Python instead of the packages of this one.")
-@_limit_option("--timeout", "Limit for the run time of each attempt, such as 30 (seconds) or 5min.")
-@_limit_option("--cpu-timeout", "Limit for the CPU time of all processes of an attempt.")
-@click.option("--retries", type=int, default=2, show_default=True, help="Attempts after a task's first failure.")
-@click.option("--idempotency-key", default="", metavar="KEY", help="Repeating a submission with KEY creates no job.")
+@with_job_options
 @with_requirements
 @with_home
 def submit(
@@ -198,6 +215,84 @@ def submit(
     report_submission(client, submit_job(client, request, files, "".join(environments), not no_env), wait, as_json)
 
 
+@click.command()
+@click.argument("query")
+@click.argument("files", nargs=-1, required=True, metavar="FILE...")
+@click.option("--combine", metavar="QUERY", help="A query on the rows of all tasks, which are in the view `results`.")
+@with_wait
+@with_out
+@with_json
+@click.option("--csv", "as_csv", is_flag=True, help="Wait, and print the table as CSV.")
+@click.option("--per-file", is_flag=True, help="Run one task per file, even if the files are in Hive partitions.")
+@click.option("--column-type", "types", metavar="NAME=TYPE", multiple=True, help="Override an inferred column type.")
+@click.option("--input", "inputs", metavar="PATH", multiple=True, help="A file that every task can read by its path.")
+@with_job_options
+@with_requirements
+@with_home
+def sql(
+    query: str,
+    files: tuple[str, ...],
+    combine: str | None,
+    wait: bool,
+    out: Path | None,
+    as_json: bool,
+    as_csv: bool,
+    per_file: bool,
+    types: tuple[str, ...],
+    inputs: tuple[str, ...],
+    name: str,
+    timeout: float,
+    cpu_timeout: float,
+    retries: int,
+    idempotency_key: str,
+    home: Path | None,
+    **requirements: str | tuple[str, ...] | None,
+) -> None:
+    """Queue a DuckDB query, with one task per file or Hive partition.
+
+    FILE is a Parquet, CSV or JSON file, a directory or a glob pattern. QUERY reads the files of one task as the view
+    `input`. Without --combine, the results are concatenated, so an aggregate has one row per task.
+    --out and --csv imply --wait.
+
+    \b
+    mesh sql "FROM input WHERE price > 10" sales/ --out expensive.parquet
+    mesh sql "SELECT count(*) AS n FROM input" *.csv --combine "SELECT sum(n) FROM results" --wait
+    """
+    from computemesh.kernel.batch import terminal
+    from computemesh.kernel.batch.sql_job import submit_sql
+    from computemesh.models.batch import ExecutorKind, JobRequest, JobSpec
+    from computemesh.models.requirements import parse_requirement
+
+    out = _check_format(as_json, as_csv, out)
+    if invalid := [text for text in types if "=" not in text]:
+        raise click.UsageError(f"Invalid --column-type {invalid[0]!r}. Use NAME=TYPE, such as zip=VARCHAR.")
+    spec = JobSpec(
+        ExecutorKind.SQL,
+        query,
+        requirement=parse_requirement({key: value for key, value in requirements.items() if value != ()}),
+        timeout=timeout,
+        cpu_timeout=cpu_timeout,
+        retries=retries,
+    )
+    client, request = connect(home), JobRequest(spec, [], name, idempotency_key=idempotency_key)
+    job = submit_sql(client, request, files, combine, per_file, dict(text.split("=", 1) for text in types), inputs)
+    if not (wait or as_csv or out):
+        report_submission(client, job.info, False, as_json)
+        return
+    click.echo(f"Submitted {job.id} with {format_count(job.info.counts.total, 'task')}.", err=True)
+    terminal.wait_for_tasks(job)
+    terminal.show_table(job, as_json, as_csv, out)
+
+
+def _check_format(as_json: bool, as_csv: bool, out: Path | None) -> Path | None:
+    """Check the options that select the format of results, and return the output file."""
+    from computemesh.kernel.batch.sql_job import check_destination
+
+    if as_json + as_csv + (out is not None) > 1:
+        raise click.UsageError("Pass either --json or --csv, or --out FILE.")
+    return out and check_destination(out)
+
+
 @click.group()
 def jobs() -> None:
     """Inspect and manage jobs. JOB is an ID, or the name of your newest job with that name."""
@@ -255,6 +350,7 @@ def logs(job: str, follow: bool, task: int | None, as_json: bool, home: Path | N
 @with_wait
 @with_json
 @click.option("--csv", "as_csv", is_flag=True, help="Print the results as CSV.")
+@with_out
 @click.option(
     "--download",
     type=click.Path(file_okay=False, path_type=Path),
@@ -264,17 +360,32 @@ def logs(job: str, follow: bool, task: int | None, as_json: bool, home: Path | N
 @click.option("--overwrite", is_flag=True, help="Let --download replace files that have other contents.")
 @with_home
 def results(
-    job: str, wait: bool, as_json: bool, as_csv: bool, download: Path | None, overwrite: bool, home: Path | None
+    job: str,
+    wait: bool,
+    as_json: bool,
+    as_csv: bool,
+    out: Path | None,
+    download: Path | None,
+    overwrite: bool,
+    home: Path | None,
 ) -> None:
-    """Print the payload, the state and the result of each task. The exit code is 1 unless all have succeeded."""
-    from computemesh.kernel.batch import terminal
+    """Print the payload, the state and the result of each task. The exit code is 1 unless all have succeeded.
 
-    if as_json and as_csv:
-        raise click.UsageError("Pass either --json or --csv.")
+    For an SQL job, print the combined table instead.
+    """
+    from computemesh.kernel.batch import terminal
+    from computemesh.kernel.batch.sql_job import SqlJob
+
+    out = _check_format(as_json, as_csv, out)
     if overwrite and download is None:
         raise click.UsageError("--overwrite needs --download DIR.")
     _, handle = _open_job(home, job)
+    if (download if isinstance(handle, SqlJob) else out) is not None:
+        raise click.UsageError("Use --out FILE for an SQL job, and --download DIR for other jobs.")
     tasks = terminal.wait_for_tasks(handle) if wait else handle.tasks()
+    if isinstance(handle, SqlJob):
+        terminal.show_table(handle, as_json, as_csv, out)
+        return
     if download is not None:
         paths = handle.download_files(download, overwrite)
         click.echo(f"Saved {format_count(len(paths), 'output file')} in {download}.", err=True)

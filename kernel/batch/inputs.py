@@ -67,6 +67,10 @@ class InputFiles:
             self._matches[pattern, wildcards] = files
         return self._matches[pattern, wildcards]
 
+    def list_pattern(self, pattern: str) -> list[Path]:
+        """Return the files that `add_pattern` would add."""
+        return [path for _, path in self._expand(pattern, wildcards=True)]
+
     def add_template(self, template: str, index: int, payload: bytes) -> list[JobFile]:
         """Add a pattern whose ``{field}`` placeholders are filled from the payload number `index`."""
         fields = json.loads(payload, parse_float=str, parse_int=str)

@@ -75,7 +75,11 @@ def format_description(text: str) -> str:
 
 
 def submit_job(
-    client: JobClient, request: JobRequest, files: InputFiles, environment: str = "", capture: bool = True
+    client: JobClient,
+    request: JobRequest,
+    files: InputFiles,
+    environment: str | EnvironmentSpec = "",
+    capture: bool = True,
 ) -> JobInfo:
     """Add an environment to a job and submit it. Progress and warnings go to stderr.
 
@@ -88,8 +92,8 @@ def submit_job(
     files
         Provides the inputs of `request`.
     environment
-        The name of an environment from ``mesh env``. The default is ``environments.name``, or else the packages of
-        this interpreter.
+        An environment, or the name of one from ``mesh env``. The default is ``environments.name``, or else the
+        packages of this interpreter.
     capture
         If false, tasks use the Python of their node, and `environment` is ignored.
 
@@ -107,7 +111,9 @@ def submit_job(
         names = format_names(sorted(files.skipped))
         _report(f"Skipped hidden files and links: {names}. To include a file, name it explicitly.")
     spec, captured = None, None
-    if capture and (name := environment or config.get("environments.name")):
+    if isinstance(environment, EnvironmentSpec):
+        spec = environment
+    elif capture and (name := environment or config.get("environments.name")):
         spec = _load_environment(client, name)
     elif capture:
         from computemesh.environments.capture import capture_environment

@@ -9,12 +9,14 @@ import time
 from collections.abc import Iterable, Sequence
 from dataclasses import asdict
 from functools import partial
+from pathlib import Path
 
 import click
 
 from computemesh.exceptions import DriverUnreachableError
 from computemesh.kernel.batch.handle import BatchJob
 from computemesh.kernel.batch.results import escape_text, format_counts, to_record, to_table
+from computemesh.kernel.batch.sql_job import SqlJob
 from computemesh.models.batch import JobInfo, TaskInfo, TaskState
 from computemesh.models.credits import CreditSettings, CreditSummary, Transfer
 from computemesh.net.job_client import RETRY_DELAY, JobClient
@@ -22,6 +24,7 @@ from computemesh.utils.formatting import escape_control_characters, format_count
 
 MAX_CELL_WIDTH = 60
 MAX_SHOWN_ERRORS = 5
+MAX_SHOWN_ROWS = 1000
 LOG_INTERVAL = 10.0
 """Seconds between progress lines if stderr is not a terminal."""
 
@@ -116,6 +119,23 @@ def show_results(job: BatchJob, tasks: Sequence[TaskInfo], as_json: bool, as_csv
     advice = f"`mesh jobs retry {job.id}` runs them again" if job.info.state.finished else "Use --wait to wait for them"
     click.echo(f"Not all tasks have succeeded ({format_counts(job.info.counts)}). {advice}.", err=True)
     return 1
+
+
+def show_table(job: SqlJob, as_json: bool, as_csv: bool, out: Path | None) -> None:
+    """Print the combined table of an SQL job, or write it to the Parquet file `out`."""
+    with job.open_table() as table:
+        if out is not None:
+            table.write_parquet(out)
+            click.echo(f"Saved {format_count(len(table), 'row')} in {out}.", err=True)
+        elif as_json or as_csv:
+            is_terminal = sys.stdout.isatty()
+            with table.export("json" if as_json else "csv").open(encoding="utf-8", newline="") as file:
+                sys.stdout.writelines(map(escape_text, file) if is_terminal else file)
+        else:
+            print_table(table.columns, table.to_text_rows(MAX_SHOWN_ROWS))
+            if len(table) > MAX_SHOWN_ROWS:
+                shown = f"These are the first {MAX_SHOWN_ROWS:,} of {len(table):,} rows."
+                click.echo(f"{shown} Get all with `mesh jobs results {job.id} --csv`.", err=True)
 
 
 def wait_for_tasks(job: BatchJob) -> list[TaskInfo]:

@@ -30,6 +30,7 @@ from computemesh.exceptions import (
 )
 from computemesh.kernel.batch.handle import SDK_KIND, BatchJob
 from computemesh.kernel.batch.results import format_counts
+from computemesh.kernel.batch.sql_job import create_handle
 from computemesh.kernel.client import dask_compat, job_files, job_store
 from computemesh.kernel.client.connection import Mesh, get_mesh, get_open_mesh
 from computemesh.kernel.client.futures import LIVE_DISPLAY_DURATION, MeshFuture
@@ -390,7 +391,7 @@ def jobs() -> JobList:
     if (queue := _open_queue(mesh)) is not None:
         try:
             listed = queue.list_jobs(count=MAX_LISTED_JOBS)
-            available += [BatchJob(queue, info) for info in listed if info.kind != SDK_KIND]
+            available += [create_handle(queue, info) for info in listed if info.kind != SDK_KIND]
         except DriverError as error:  # A cluster keeps running while the driver restarts.
             print(f"Batch jobs are not listed. {error}", file=sys.stderr)
     return JobList(sorted(available, key=lambda job: job.created_at, reverse=True))
@@ -424,7 +425,7 @@ def job(id: str | int) -> Job | BatchJob:  # noqa: A002
     if not name or name.isdigit() or (queue := _open_queue(connection)) is None:
         return _find_cluster_job(id)
     try:
-        found = BatchJob(queue, queue.get(name))
+        found = create_handle(queue, queue.get(name))
     except DriverError as error:
         is_missing = isinstance(error, RequestRejectedError) and error.status < 500
         if JOB_ID.fullmatch(name):

@@ -27,9 +27,7 @@ LOG_INTERVAL = 10.0
 
 def show_progress(futures: Sequence[Future[Any]], title: str) -> None:
     """Display progress until all futures are done. An interrupt does not cancel them."""
-    renderer: Renderer | _LogRenderer = create_renderer()
-    if isinstance(renderer, TerminalRenderer) and not sys.stderr.isatty():
-        renderer = _LogRenderer()
+    renderer = create_progress_renderer()
     completed: SimpleQueue[int] = SimpleQueue()
     for index, future in enumerate(futures):
         future.add_done_callback(lambda _future, index=index: completed.put(index))
@@ -46,6 +44,12 @@ def show_progress(futures: Sequence[Future[Any]], title: str) -> None:
     renderer.finished(
         format_map_summary(title, len(futures), failed, time.monotonic() - start, _count_by_node(futures))
     )
+
+
+def create_progress_renderer() -> Renderer | _LogRenderer:
+    """Return the renderer for a notebook, a terminal or a log file."""
+    renderer = create_renderer()
+    return _LogRenderer() if isinstance(renderer, TerminalRenderer) and not sys.stderr.isatty() else renderer
 
 
 class _LogRenderer:

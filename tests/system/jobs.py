@@ -11,13 +11,16 @@ from typing import Any
 import msgspec
 import psutil
 
+from computemesh.kernel.batch.sql import plan_query
 from computemesh.models.batch import (
+    SQL_OUTPUT,
     ExecutorKind,
     JobFile,
     JobInfo,
     JobRequest,
     JobSpec,
     MissingFiles,
+    SqlColumn,
     TaskInfo,
     TaskSpec,
 )
@@ -66,6 +69,13 @@ class User(JobClient):
     ) -> str:
         files = {"main.py": textwrap.dedent(source).encode(), **files}
         return self.start(ExecutorKind.SCRIPT, "main.py", payloads, files, **options)
+
+    def sql(self, query: str, payloads: Iterable[Mapping[str, int]] = ({},), **options: Any) -> str:
+        """Run a query. The input of a task has as many rows as its payload's ``x``."""
+        files = {f"{index}.csv": b"a\n" + b"1\n" * payload.get("x", 0) for index, payload in enumerate(payloads)}
+        sql = plan_query(query, "csv", (SqlColumn("a", "BIGINT"),))
+        tasks = [{"files": [path]} for path in files]
+        return self.start(ExecutorKind.SQL, query, tasks, files, sql=sql, outputs=(SQL_OUTPUT,), **options)
 
     def wait(self, job: str) -> JobInfo:
         return wait_for(lambda: (info := self.get(job, wait=1)).state.finished and info, f"{job} to finish", 120)

@@ -46,12 +46,18 @@ class Programs:
     """Fails, and prints ``broken``."""
     spin: str
     """Uses the CPU forever. If possible, it does so in a descendant that has left its session and its parent."""
-    copy: str
-    """Copies the input ``data/in.csv`` to ``out.csv``."""
+    copy: str = ""
+    """Copies the input ``data/in.csv`` to ``out.csv``. Empty if programs cannot choose their output files."""
     get_value: Callable[[Any], int] = lambda result: result
 
 
 EXECUTORS = {
+    "sql": Programs(
+        User.sql,
+        double="SELECT * FROM input, range(2)",
+        fail="SELECT error('broken')",
+        spin="SELECT max(hash(range)) FROM range(1000000000000000)",
+    ),
     "script": Programs(
         User.script,
         double="import json, sys; print('working'); print(json.load(sys.stdin)['x'] * 2)",
@@ -146,6 +152,7 @@ def test_failure_uses_three_attempts(ada: User, programs: Programs) -> None:
     assert "[Attempt 3 failed." in ada.log(job)
 
 
+@pytest.mark.parametrize("programs", [name for name in EXECUTORS if EXECUTORS[name].copy], indirect=True)
 def test_files(ada: User, programs: Programs, tmp_path: Path) -> None:
     data = b"a\n" + b"1234567\n" * 200_000
     job = programs.start(ada, programs.copy, files={"data/in.csv": data}, outputs=("out.csv",))
