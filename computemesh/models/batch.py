@@ -41,6 +41,8 @@ MAX_CONTAINER_VARIABLE_SIZE = 60_000
 MAX_PATH_SIZE = 1000
 SQL_OUTPUT = "result.parquet"
 """The output file of each task of an SQL job."""
+SDK_KIND = "sdk"
+"""The `JobInfo.kind` of a named job that a Dask cluster holds."""
 JOB_ID = re.compile(r"job-[0-9a-f]{10}")
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}")
 _VARIABLE = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
@@ -366,7 +368,7 @@ def _validate_spec(spec: JobSpec) -> None:
     if spec.image:
         _validate_container(spec)
     elif spec.network:
-        raise InvalidJobError("The network option applies only to containers. Pass an image, or remove the option.")
+        raise InvalidJobError("--allow-network applies only to containers. Pass --image, or remove the option.")
     if not spec.command.strip() and (spec.command or not spec.image):
         raise InvalidJobError("The job's command is empty. Pass a script or a command.")
     for name in spec.variables:

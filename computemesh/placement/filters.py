@@ -92,7 +92,7 @@ def unmet_requirements(requirement: Requirement, node: Node) -> tuple[str, ...]:
         reasons.append(f"is not in pool {requirement.pool!r}")
     if requirement.nodes and info.name not in requirement.nodes:
         reasons.append("is not one of the requested nodes")
-    reasons.extend(_unmet_packages(requirement.packages, info.packages))
+    reasons.extend(unmet_packages(requirement.packages, info.packages))
     return tuple(reasons)
 
 
@@ -122,7 +122,8 @@ def _join_names(names: tuple[str, ...]) -> str:
     return " or ".join(names) or "(none)"
 
 
-def _unmet_packages(required: tuple[str, ...], installed: dict[str, str] | None) -> list[str]:
+def unmet_packages(required: tuple[str, ...], installed: dict[str, str] | None) -> list[str]:
+    """Return a reason for each PEP 508 requirement that the `installed` versions do not meet."""
     if not required:
         return []
     if installed is None:

@@ -13,10 +13,9 @@ from computemesh.driver.dashboard.responses import MAX_POLLED_SIZE, NamedJob, Na
 from computemesh.driver.dashboard.workload import take_evenly
 from computemesh.driver.jobs.service import JobService
 from computemesh.exceptions import RequestRejectedError
-from computemesh.models.batch import JOB_ID, CancelSummary, JobInfo, TaskCounts, TaskState
+from computemesh.models.batch import JOB_ID, SDK_KIND, CancelSummary, JobInfo, TaskCounts, TaskState
 from computemesh.security.certificates import Peer
 
-SDK_KIND = "sdk"
 SCHEDULER_TIMEOUT = 3.0
 POLL_INTERVAL = 0.5
 

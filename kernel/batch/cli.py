@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -145,6 +146,8 @@ def report_submission(client: JobClient, info: JobInfo, wait: bool, as_json: boo
 )
 @click.option("--pass-env", metavar="NAME", multiple=True, help="Copy a variable, or a pattern such as 'AWS_*'.")
 @click.option("--no-env", is_flag=True, help="Use the nodes' own Python instead of the packages of this one.")
+@click.option("--image", default="", metavar="NAME", help="Run in this container image instead of an environment.")
+@click.option("--allow-network", is_flag=True, help="Give the containers network access.")
 @with_job_options
 @with_requirements
 @with_home
@@ -160,6 +163,8 @@ def submit(
     settings: tuple[str, ...],
     pass_env: tuple[str, ...],
     no_env: bool,
+    image: str,
+    allow_network: bool,
     timeout: float,
     cpu_timeout: float,
     retries: int,
@@ -176,6 +181,7 @@ def submit(
     mesh submit train.py --payloads grid.json --name grid --wait
     mesh submit train.py --input 'data/{file}' --payloads files.jsonl -- --epochs 3
     mesh submit --shell 'make report' --input . --output report.pdf
+    mesh submit train.py --image docker.io/library/python:3.12
     """
     from computemesh.kernel.batch.inputs import InputFiles
     from computemesh.kernel.batch.payloads import parse_payloads
@@ -186,9 +192,11 @@ def submit(
     environments = [text for text in settings if "=" not in text]
     if len(environments) + no_env > 1 or "" in environments:
         raise InvalidJobError("Select one environment with --env NAME, or --no-env. A variable needs --env NAME=VALUE.")
+    if image and environments:
+        raise InvalidJobError("Pass either --image or --env NAME. A container has only the packages of its image.")
     files = InputFiles()
-    if shell is not None:
-        executor, command, sources = ExecutorKind.SHELL, shell, []
+    if shell is not None or (image and not arguments):
+        executor, command, sources = ExecutorKind.SHELL, shell or "", []
     elif arguments:
         sources, arguments = files.add_script(Path(arguments[0])), arguments[1:]
         executor, command = ExecutorKind.SCRIPT, sources[0].path
@@ -207,12 +215,14 @@ def submit(
         retries=retries,
         inputs=shared,
         outputs=tuple(pattern.removeprefix("./").removesuffix("/") for pattern in outputs),
+        image=image,
+        network=allow_network,
     )
     # Administrators can read a description, and the rest of a shell command can contain secrets.
-    program = command if shell is None else next((word for word in shell.split() if "=" not in word), "")
-    request = JobRequest(spec, tasks, name, format_description(program), idempotency_key)
-    client = connect(home)
-    report_submission(client, submit_job(client, request, files, "".join(environments), not no_env), wait, as_json)
+    program = command if shell is None else re.split(r"[\s=;&|<>]", command.strip())[0]
+    request = JobRequest(spec, tasks, name, format_description(program or image), idempotency_key)
+    client, capture = connect(home), not no_env and not image
+    report_submission(client, submit_job(client, request, files, "".join(environments), capture), wait, as_json)
 
 
 @click.command()

@@ -26,8 +26,6 @@ if TYPE_CHECKING:
 
 POLL_INTERVAL = 0.5
 """Seconds between progress updates. The end of a job is reported at once."""
-SDK_KIND = "sdk"
-"""The `JobInfo.kind` of a named job that a Dask cluster holds."""
 
 
 class BatchJob:

@@ -6,6 +6,7 @@ import os
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from io import BytesIO
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -17,11 +18,12 @@ from computemesh import config
 from computemesh.environments.forwarding import parse_variables, select_variables
 from computemesh.exceptions import InvalidJobError, RequestRejectedError
 from computemesh.kernel.batch.inputs import PLACEHOLDER, InputFiles, merge_files
-from computemesh.models.batch import JobFile, JobInfo, JobRequest, MissingFiles, TaskSpec, validate_request
+from computemesh.models.batch import JobFile, JobInfo, JobRequest, JobSpec, MissingFiles, TaskSpec, validate_request
 from computemesh.models.environment import EnvironmentSpec
 from computemesh.models.libraries import NamedEnvironment
 from computemesh.net.job_client import JobClient
 from computemesh.net.transfer import upload_file
+from computemesh.placement.filters import unmet_packages
 from computemesh.protocol.codec import from_builtins
 from computemesh.utils.formatting import escape_control_characters, format_names
 
@@ -122,8 +124,19 @@ def submit_job(
         spec = captured.spec
         for warning in captured.warnings:
             _report(warning)
-    request = msgspec.structs.replace(request, spec=msgspec.structs.replace(request.spec, environment=spec))
+    if spec is not None:
+        request = msgspec.structs.replace(request, spec=add_environment(request.spec, spec))
     return client.submit(request, lambda missing: _upload(client, request, files, captured, missing))
+
+
+def add_environment(spec: JobSpec, environment: EnvironmentSpec) -> JobSpec:
+    """Return `spec` with an environment, which must have the required packages. Tasks cannot import a node's own."""
+    versions = {package.name: package.version for package in environment.packages}
+    if reasons := unmet_packages(spec.requirement.packages, versions):
+        raise InvalidJobError(
+            f"The job's environment {reasons[0]}. Install it, or use --no-env for the nodes' packages."
+        )
+    return msgspec.structs.replace(spec, environment=environment, requirement=replace(spec.requirement, packages=()))
 
 
 def _load_environment(client: JobClient, name: str) -> EnvironmentSpec:

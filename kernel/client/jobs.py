@@ -28,7 +28,7 @@ from computemesh.exceptions import (
     RequestRejectedError,
     WorkspaceError,
 )
-from computemesh.kernel.batch.handle import SDK_KIND, BatchJob
+from computemesh.kernel.batch.handle import BatchJob
 from computemesh.kernel.batch.results import format_counts
 from computemesh.kernel.batch.sql_job import create_handle
 from computemesh.kernel.client import dask_compat, job_files, job_store
@@ -37,7 +37,7 @@ from computemesh.kernel.client.futures import LIVE_DISPLAY_DURATION, MeshFuture
 from computemesh.kernel.display.progress import format_elapsed, format_panel_link
 from computemesh.kernel.display.renderers import show_live
 from computemesh.kernel.display.reports import format_html_row, format_table
-from computemesh.models.batch import JOB_ID
+from computemesh.models.batch import JOB_ID, SDK_KIND
 from computemesh.models.clusters import ClusterInfo, ClusterPhase
 from computemesh.models.jobs import DetachedJobRecord
 from computemesh.models.requirements import invalid_value_error

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import socket
 import time
@@ -14,8 +15,7 @@ import pytest
 from computemesh.exceptions import ComputeMeshError
 from computemesh.node_agent.batch.containers import explain_unavailable
 from computemesh.node_agent.control_server import send_command
-from computemesh.testing import MeshHarness, wait_for
-from computemesh.testing.harness import run_cli
+from computemesh.testing import MeshHarness, run_cli, wait_for
 from computemesh.utils.directories import remove_tree
 from tests.system.conftest import new_cluster
 from tests.system.images import ALLOW_IMAGES, IMAGE, Registry, import_image, require_podman, serve_registry
@@ -69,6 +69,13 @@ def test_commands(ada: User) -> None:
     assert ada.results(ada.shell("", image=IMAGE)) == ["default"]
     assert ada.results(ada.shell("", image=IMAGE, arguments=("--privileged", "x"))) == ["--privileged x"]
     assert ada.results(ada.script("", image=IMAGE, arguments=("-v",))) == ["python3 ./main.py -v"]
+
+
+def test_command_line(mesh: MeshHarness, ada: User) -> None:
+    options = ("--image", IMAGE, "--wait", "--json", "--home", str(mesh.get_home("ada")))
+    for arguments, result in (((), "default"), (("--shell", "echo $A", "--env", "A=b"), "b")):
+        assert json.loads(run_cli("submit", *arguments, *options).stdout)["tasks"][0]["result"] == result
+    assert "does not allow network access" in run_cli("submit", "--allow-network", *options).stderr
 
 
 def test_pull(mesh: MeshHarness, ada: User, registry: Registry) -> None:

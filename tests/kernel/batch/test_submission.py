@@ -17,9 +17,10 @@ from computemesh.kernel.batch.handle import BatchJob
 from computemesh.kernel.batch.inputs import InputFiles
 from computemesh.kernel.batch.payloads import parse_payloads
 from computemesh.kernel.batch.results import LogFormatter, to_table
-from computemesh.kernel.batch.submission import build_tasks
-from computemesh.models.batch import JobFile, JobInfo, LogEntry, TaskCounts, TaskInfo, TaskState
-from computemesh.models.requirements import REQUIREMENT_FIELDS
+from computemesh.kernel.batch.submission import add_environment, build_tasks
+from computemesh.models.batch import ExecutorKind, JobFile, JobInfo, JobSpec, LogEntry, TaskCounts, TaskInfo, TaskState
+from computemesh.models.environment import EnvironmentSpec, Package
+from computemesh.models.requirements import REQUIREMENT_FIELDS, Requirement
 
 
 @pytest.fixture(autouse=True)
@@ -168,3 +169,10 @@ def test_download_stays_in_directory(path):
     job = open_failed_job(TaskInfo(0, TaskState.FAILED, "{}", outputs=(JobFile(path, "0" * 64, 0),)))
     with pytest.raises((InvalidJobError, ConfigurationError), match="Invalid path|contains a link"):
         job.download_files("out")
+
+
+def test_required_packages_refer_to_environment():
+    spec = JobSpec(ExecutorKind.SHELL, "true", requirement=Requirement(packages=("six>=1.16",)))
+    assert not add_environment(spec, EnvironmentSpec("3.11", (Package("six", "1.17"),))).requirement
+    with pytest.raises(InvalidJobError, match="environment has six 1.0, needs >=1.16"):
+        add_environment(spec, EnvironmentSpec("3.11", (Package("six", "1.0"),)))
