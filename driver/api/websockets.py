@@ -96,6 +96,10 @@ class AgentSocket(AuthenticatedSocket):
         """The agent's IP address."""
         return self.remote_ip
 
+    def open(self, *args: str, **kwargs: str) -> None:
+        """Disable Nagle's algorithm, which would hold back the second of two messages for 40 ms."""
+        self.set_nodelay(True)
+
     def send(self, message: Message) -> None:
         """Send a message if the connection is open."""
         if self.ws_connection is not None and not self.ws_connection.is_closing():

@@ -107,6 +107,8 @@ class DriverWebSocket:
         host, port = parse_address(self._identity.driver)
         self._socket = await _connect(self._identity, host, port)
         try:
+            if self._socket.protocol is not None:
+                self._socket.protocol.set_nodelay(True)  # A result must not wait for the previous message's ACK.
             self._write(self._hello)
             async with asyncio.timeout(CONNECT_TIMEOUT):
                 welcome = await self._read()
