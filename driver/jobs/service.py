@@ -41,6 +41,8 @@ from computemesh.storage.content import MIN_CHARGED_SIZE
 
 T = TypeVar("T")
 
+START_TIME = 2.0
+"""Seconds within which a job starts if slots are free."""
 MAX_SPEC_SIZE = 4 * 10**6
 MAX_OBJECTS = 10**6
 """JSON objects in a request. Each one can take ten times its size in memory."""
@@ -239,7 +241,8 @@ class JobService:
         if job.finished_at is not None:
             return replace(job, expires_at=job.finished_at + self._retention)
         if explain and not job.counts.running and (active := self._queue.state.jobs.get(job.id)) is not None:
-            reason = self.dispatcher.shares.explain_waiting(active, self._nodes.cached, self._nodes.limits)
+            is_new = time.time() - job.created_at < START_TIME
+            reason = self.dispatcher.shares.explain_waiting(active, self._nodes.cached, self._nodes.limits, is_new)
             return replace(job, waiting_reason=reason)
         return job
 

@@ -137,8 +137,8 @@ class JobShares:
         name, exclusion = next(iter(rejections.items()))
         return f"No node could run the job. On {name}: {exclusion.reason}"
 
-    def explain_waiting(self, job: ActiveJob, nodes: Sequence[Node], limits: EligibilityLimits) -> str:
-        """Return why a job with pending tasks has no running task."""
+    def explain_waiting(self, job: ActiveJob, nodes: Sequence[Node], limits: EligibilityLimits, is_new: bool) -> str:
+        """Return why a job with pending tasks has no running task. A new job may only wait for the allocator."""
         if not nodes:
             return "The mesh has no nodes. Add one with `mesh join`."
         excluded = {name: f"failed ({item.reason:.200})" for name, item in self.exclusions.get(job.id, {}).items()}
@@ -155,7 +155,7 @@ class JobShares:
                 return f"Your older job {other.id} runs first."
         if self.max_slots.get(job.user, job.spec.slots) < job.spec.slots:
             return "Your clusters occupy your quota. See `mesh quota`."
-        return "The job is waiting for free slots."
+        return "" if is_new else "The job is waiting for free slots."
 
 
 def _find_eligible(jobs: Sequence[ActiveJob], nodes: Sequence[Node]) -> dict[str, frozenset[str]]:
