@@ -1,7 +1,8 @@
 """Batch jobs on a real mesh: throughput, start latency, mixed costs and a large submission.
 
 The mesh, its user, gpumesh and ``xargs`` all use a Python with only their own packages. gpumesh is installed from the
-package index. Times include the start of the command line client.
+package index. Times include the start of the command line client. gpumesh's client polls for the end of a job every
+two seconds, which adds up to that much to its time.
 """
 
 from __future__ import annotations
@@ -162,7 +163,10 @@ def measure_large_job(mesh: Mesh, tasks: int) -> list[Result]:
             peak[0] = max(peak[0], driver.memory_info().rss)
 
     (watcher := threading.Thread(target=watch)).start()
-    start, process = time.perf_counter(), psutil.Popen(command, cwd=mesh.directory, stdout=subprocess.DEVNULL)
+    start, process = (
+        time.perf_counter(),
+        psutil.Popen(command, cwd=mesh.directory, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL),
+    )
     client = 0
     while process.poll() is None:
         with contextlib.suppress(psutil.Error):

@@ -16,7 +16,6 @@ from pathlib import Path
 import msgspec
 
 from computemesh.node_agent.platforms.processes import die_with_parent, lower_own_priority
-from computemesh.node_agent.workspace.mount import MOUNT_FAILED, mount_in_sandbox, start_servers
 from computemesh.sandbox.confinement import Confinement, confine
 
 
@@ -39,22 +38,34 @@ class LaunchConfig(msgspec.Struct, frozen=True):
     mounts: WorkspaceMounts | None = None
 
 
+def _confine(confinement: Confinement) -> None:
+    confine(confinement)
+    os.chdir(os.environ["HOME"])
+
+
+def _confine_with_mounts(confinement: Confinement, mounts: WorkspaceMounts) -> None:
+    # This import would double the time to start a sandbox without mounts.
+    from computemesh.node_agent.workspace.mount import MOUNT_FAILED, mount_in_sandbox, start_servers
+
+    try:
+        devices = mount_in_sandbox(mounts.paths, confinement.user)
+    except OSError as error:
+        print(error, file=sys.stderr)
+        sys.exit(MOUNT_FAILED)
+    _confine(confinement)
+    start_servers(devices, mounts.cwd, Path(mounts.credentials))
+
+
 def _main(command: list[str]) -> None:
     with open(0, "rb", buffering=0, closefd=False) as stdin:
         config = msgspec.json.decode(stdin.readline(), type=LaunchConfig)
     if config.lower_priority:
         lower_own_priority(config.dedicated)
     if config.confinement is not None:
-        mounts = config.mounts
-        try:
-            devices = mount_in_sandbox(mounts.paths, config.confinement.user) if mounts else {}
-        except OSError as error:
-            print(error, file=sys.stderr)
-            sys.exit(MOUNT_FAILED)
-        confine(config.confinement)
-        os.chdir(os.environ["HOME"])
-        if mounts:
-            start_servers(devices, mounts.cwd, Path(mounts.credentials))
+        if config.mounts is None:
+            _confine(config.confinement)
+        else:
+            _confine_with_mounts(config.confinement, config.mounts)
     # This comes last because changing the user clears the parent death signal.
     die_with_parent(config.parent_pid)
     os.environ.update(config.variables)
