@@ -91,9 +91,9 @@ class RunnerSupervisor:
     async def _run(self) -> int:
         self._sandboxes.prepare()
         self.tree.prepare()
-        command = [sys.executable, "-m", RUNNER_MODULE]
+        command = ["-m", RUNNER_MODULE]
         if self._containers:
-            return await self.tree.run(podman.isolate(command), self._connect, confined=False)
+            return await self.tree.run(podman.isolate([sys.executable, *command]), self._connect, confined=False)
         return await self.tree.run(command, self._connect)
 
     def _clean_up(self, process: asyncio.Task[int]) -> None:

@@ -2,12 +2,13 @@
 
 The launcher waits for one line of `LaunchConfig` on stdin, which gives the agent time to move it into its cgroup. The
 rest of stdin belongs to the command. The launcher runs with the agent's Python, so no code from a user's environment
-runs before the restrictions apply.
+runs before the restrictions apply. The command ``-m MODULE`` runs in this process, which saves a start of Python.
 """
 
 from __future__ import annotations
 
 import os
+import runpy
 import signal
 import subprocess
 import sys
@@ -69,7 +70,9 @@ def _main(command: list[str]) -> None:
     # This comes last because changing the user clears the parent death signal.
     die_with_parent(config.parent_pid)
     os.environ.update(config.variables)
-    if sys.platform == "win32":
+    if command[0] == "-m":
+        runpy.run_module(command[1], run_name="__main__")
+    elif sys.platform == "win32":
         sys.exit(subprocess.call(command))
     else:
         for signum in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores these, and exec would preserve that
