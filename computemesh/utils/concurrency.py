@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import threading
 from collections.abc import Callable, Iterator
@@ -53,6 +52,8 @@ def file_lock(file: Path, wait: bool = False) -> Iterator[None]:
 
 async def run_in_daemon_thread(function: Callable[[], T]) -> T:
     """Call `function` in a thread. Unlike `asyncio.to_thread`, a pending call does not block process exit."""
+    import asyncio  # Commands that need only `file_lock` start faster without it.
+
     future: Future[T] = Future()
     future.set_running_or_notify_cancel()  # A running future cannot be cancelled, so resolving it never fails.
 

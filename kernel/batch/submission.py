@@ -20,10 +20,8 @@ from computemesh.exceptions import InvalidJobError, RequestRejectedError
 from computemesh.kernel.batch.inputs import PLACEHOLDER, InputFiles, merge_files
 from computemesh.models.batch import JobFile, JobInfo, JobRequest, JobSpec, MissingFiles, TaskSpec, validate_request
 from computemesh.models.environment import EnvironmentSpec
-from computemesh.models.libraries import NamedEnvironment
 from computemesh.net.job_client import JobClient
 from computemesh.net.transfer import upload_file
-from computemesh.placement.filters import unmet_packages
 from computemesh.protocol.codec import from_builtins
 from computemesh.utils.formatting import escape_control_characters, format_names
 
@@ -131,6 +129,10 @@ def submit_job(
 
 def add_environment(spec: JobSpec, environment: EnvironmentSpec) -> JobSpec:
     """Return `spec` with an environment, which must have the required packages. Tasks cannot import a node's own."""
+    if not spec.requirement.packages:
+        return msgspec.structs.replace(spec, environment=environment)
+    from computemesh.placement.filters import unmet_packages
+
     versions = {package.name: package.version for package in environment.packages}
     if reasons := unmet_packages(spec.requirement.packages, versions):
         raise InvalidJobError(
@@ -140,6 +142,8 @@ def add_environment(spec: JobSpec, environment: EnvironmentSpec) -> JobSpec:
 
 
 def _load_environment(client: JobClient, name: str) -> EnvironmentSpec:
+    from computemesh.models.libraries import NamedEnvironment
+
     try:
         response = client.driver.post(f"/v1/environments/{quote(name, safe='')}/use")
     except RequestRejectedError as error:
