@@ -104,7 +104,8 @@ def run_task(task: RunTask, send: Callable[[Message], None]) -> Exited:
                 stdin=stdin,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.PIPE,
-                cwd=work,
+                # Podman's monitor creates the file "oom" in its working directory, and would follow a container's link.
+                cwd=directory if task.container else work,
                 env=os.environ if task.container else {**os.environ, "TMPDIR": str(temporary), **task.variables},
                 start_new_session=True,
             )

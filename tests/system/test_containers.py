@@ -123,6 +123,17 @@ def test_links_are_not_followed(ada: User, tmp_path: Path) -> None:
     assert "secret" not in task.error
 
 
+def test_podman_runs_outside_task_directories(ada: User) -> None:
+    job = ada.shell("touch marker /tmp/marker; echo started; sleep 1000", image=IMAGE)
+    try:
+        ada.wait_for_log(job, "started")
+        (monitor,) = [parent for parent in find_task_processes(job)[0].parents() if parent.name() == "conmon"]
+        files = {path.name for path in Path(f"/proc/{monitor.pid}/cwd").iterdir()}
+        assert "marker" not in files
+    finally:
+        ada.cancel(job)
+
+
 def test_running_container(mesh: MeshHarness, ada: User) -> None:
     secret = " a 'secret' #=$x "
     job = ada.shell('echo "<$TOKEN>"; sleep 1000', image=IMAGE, variables={"TOKEN": secret, "CONTAINERS_CONF": "/no"})
