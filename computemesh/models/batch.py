@@ -39,6 +39,8 @@ MAX_TEXT_SIZE = 100_000
 MAX_CONTAINER_VARIABLE_SIZE = 60_000
 """Bytes. Podman reads variables from a file, whose lines must be shorter than 64 KiB."""
 MAX_PATH_SIZE = 1000
+MAX_OUTPUT_PATHS_SIZE = 400_000
+"""Bytes of all output paths of a task. Each byte can count as a value, and an agent's message may have 500,000."""
 SQL_OUTPUT = "result.parquet"
 """The output file of each task of an SQL job."""
 SDK_KIND = "sdk"

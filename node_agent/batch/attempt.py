@@ -172,6 +172,9 @@ class Attempt:
     async def _upload(self, runner: RunnerSupervisor, names: Sequence[str]) -> None:
         sandbox, directory = runner.tree.sandbox, f"{self._directory}/{WORK_DIRECTORY}"
         upload = self.job.services.transfers.upload
+        if sum(len(name.encode()) for name in names) > batch.MAX_OUTPUT_PATHS_SIZE:
+            limit = format_size(batch.MAX_OUTPUT_PATHS_SIZE)
+            raise TaskFailedError(f"The output paths exceed {limit} together. Use shorter names, or an archive.")
         try:
             batch.validate_files([JobFile(name, "0" * 64, 0) for name in names], "The task's output")
             root = Path(sandbox.work, "tasks")

@@ -88,6 +88,18 @@ def test_long_log_keeps_both_ends(ada: User) -> None:
     assert len(log) < 1.3e6
 
 
+def test_long_output_paths_fail_task(ada: User) -> None:
+    source = """
+        import os
+        os.makedirs(directory := "/".join(["," * 240] * 4))
+        for index in range(600):
+            open(f"{directory}/{index}", "w")
+        print(1)
+    """
+    (task,) = ada.tasks(ada.script(source, outputs=("*",), retries=0))
+    assert "paths exceed 400 kB" in task.error
+
+
 def test_outputs_follow_no_links(mesh: MeshHarness, ada: User) -> None:
     node = mesh.get_home("desk") / "node"
     job = ada.shell(f"ln -s {node}/own.key key; ln -s /etc etc; echo 1 > ok", outputs=("ok", "key"), retries=0)
