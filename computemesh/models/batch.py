@@ -5,13 +5,14 @@ All tasks of a job run the same command. Each task has a *payload*, a JSON objec
 
 from __future__ import annotations
 
+import bisect
+import itertools
 import json
 import math
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
-from pathlib import PurePosixPath
 from typing import Literal
 
 import msgspec
@@ -355,14 +356,14 @@ def validate_request(request: JobRequest) -> list[float]:
     if not 0 < len(request.tasks) <= MAX_TASKS:
         raise InvalidJobError(f"The job has {len(request.tasks):,} payloads. Submit from 1 to {MAX_TASKS:,}.")
     _validate_spec(request.spec)
-    shared = {file.path for file in request.spec.inputs}
-    parents = _list_parents(shared)
+    shared = _sort_paths(request.spec.inputs)
     for index, task in enumerate(request.tasks):
         if task.inputs:
             validate_files(task.inputs, f"Task {index}")
-            paths = {file.path for file in task.inputs}
-            if clash := (paths & shared) or (paths & parents) or (_list_parents(paths) & shared):
-                raise InvalidJobError(f"Task {index} and the job both have the input {min(clash)}. Remove one.")
+            for path in _sort_paths(task.inputs):
+                position = bisect.bisect(shared, path)
+                if clash := _find_clash([*shared[position - 1 : position], path, *shared[position : position + 1]]):
+                    raise InvalidJobError(f"Task {index} and the job both have the input {clash}. Remove one.")
     return get_costs(request.tasks)
 
 
@@ -430,8 +431,7 @@ def validate_files(files: Sequence[JobFile], owner: str) -> None:
         _validate_path(file.path, "path")
         if not _DIGEST.fullmatch(file.sha256) or not 0 <= file.size < 2**50:
             raise InvalidJobError(f"The file {file.path} has an invalid digest or size. Use SHA-256 in hexadecimal.")
-    paths = {file.path for file in files}
-    if len(paths) < len(files) or paths & _list_parents(paths):
+    if _find_clash(_sort_paths(files)):
         raise InvalidJobError(f"{owner} uses one path for two files, or for a file and a directory. Rename one.")
 
 
@@ -442,5 +442,11 @@ def _validate_path(path: str, label: str) -> None:
         raise InvalidJobError(f"Invalid {label} {path!r:.200}. Use a relative path with forward slashes and no '..'.")
 
 
-def _list_parents(paths: Iterable[str]) -> set[str]:
-    return {str(parent) for path in paths for parent in PurePosixPath(path).parents}
+def _sort_paths(files: Iterable[JobFile]) -> list[str]:
+    """Return the paths with a trailing slash, so that the contents of a directory directly follow its name."""
+    return sorted(f"{file.path}/" for file in files)
+
+
+def _find_clash(paths: Iterable[str]) -> str:
+    """Return a path that equals or contains the next one. Listing all parents would take seconds for deep paths."""
+    return next((first[:-1] for first, second in itertools.pairwise(paths) if second.startswith(first)), "")

@@ -1,5 +1,7 @@
 """Validation of batch jobs."""
 
+import tracemalloc
+
 import msgspec
 import pytest
 
@@ -45,6 +47,10 @@ def test_unsafe_path(path):
     [
         ({"inputs": files("a", "a/b")}, "a file and a directory"),
         ({"inputs": files("a"), "task_inputs": files("a/b")}, "Task 0 and the job"),
+        ({"inputs": files("a", "a.b", "a/b")}, "a file and a directory"),
+        ({"inputs": files("a", "a")}, "two files"),
+        ({"inputs": files("a.b", "a/b/c", "b"), "task_inputs": files("a")}, "both have the input a\\."),
+        ({"inputs": files("a", "b"), "task_inputs": files("b")}, "both have the input b"),
         ({"variables": {"A=B": "1"}}, "variable name"),
         ({"variables": {"A": "\0"}}, "NUL"),
         ({"variables": {"A": "\udcff"}}, "UTF-8"),
@@ -56,3 +62,14 @@ def test_unsafe_path(path):
 def test_bad_option(options, message):
     with pytest.raises(InvalidJobError, match=message):
         validate(b"{}", **options)
+
+
+def test_deep_paths_need_little_memory():
+    paths = files(*(f"{index}/{'a/' * 490}b" for index in range(50)))
+    tracemalloc.start()
+    try:
+        assert validate(b"{}", inputs=paths[:25], task_inputs=paths[25:]) == [1]
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak < 10**6
