@@ -102,6 +102,7 @@ class JobService:
                 await self.dispatcher.update(lambda transaction: transaction.check_admission(user, request))
                 self.files.reserve(user, sum(max(sizes[item], MIN_CHARGED_SIZE) for item in missing.files), sizes)
                 return Submission(None, missing=missing)
+            await self._check_sizes(user, request)
             job = await self.dispatcher.update(lambda transaction: transaction.submit(user, request, costs))
         self._record("job-submitted", f"{user} submitted {job} with {len(costs)} tasks", job, user)
         return Submission(await self._describe(user, job), created=True)
@@ -231,6 +232,19 @@ class JobService:
                 await asyncio.sleep(0)
         wheels = [] if spec.environment is None else self._wheels.missing(user, spec.environment)
         return MissingFiles(tuple(files), tuple(package.sha256 for package in wheels))
+
+    async def _check_sizes(self, user: str, request: JobRequest) -> None:
+        """Nodes rely on the sizes of the inputs to stay within their disk limits."""
+        sizes: dict[str, int] = {}
+        for count, file in enumerate(request.iterate_inputs(), 1):
+            if file.sha256 not in sizes:
+                sizes[file.sha256] = self.files.get_path(user, file.sha256).stat().st_size
+            if file.size != sizes[file.sha256]:
+                raise InvalidJobError(
+                    f"The input {file.path} has {sizes[file.sha256]:,} bytes, not {file.size:,}. Correct its size."
+                )
+            if count % 1000 == 0:
+                await asyncio.sleep(0)
 
     async def _describe(self, user: str, job: str) -> JobInfo:
         if (found := await self.read(partial(queries.find_job, user=user, reference=job))) is None:

@@ -5,12 +5,14 @@ from __future__ import annotations
 import os
 import tempfile
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from computemesh.exceptions import InvalidJobError, RequestRejectedError
-from computemesh.models.batch import CancelSummary
+from computemesh.models.batch import CancelSummary, ExecutorKind, JobRequest, JobSpec, TaskSpec
 from computemesh.models.credits import CreditAccount
 from computemesh.models.requirements import Requirement
 from computemesh.testing import MeshHarness, wait_for
@@ -170,6 +172,14 @@ def test_jobs_are_private(mesh: MeshHarness, ada: User, bob: User) -> None:
     for action in (bob.cancel, bob.retry, bob.remove, bob.get):
         with pytest.raises(RequestRejectedError, match="You have no job"):
             action(job)
+
+
+def test_false_input_size_is_refused(ada: User) -> None:
+    (file,) = ada.get_spec(job := ada.shell("true", files={"data": b"12345"})).inputs
+    ada.wait(job)
+    task = TaskSpec(msgspec.Raw(b"{}"), (replace(file, path="small", size=0), file))
+    with pytest.raises(RequestRejectedError, match="small has 5 bytes, not 0"):
+        ada.submit(JobRequest(JobSpec(ExecutorKind.SHELL, "true"), [task]))
 
 
 def test_idempotency_key(ada: User, bob: User) -> None:
