@@ -178,7 +178,7 @@ class Attempt:
         try:
             batch.validate_files([JobFile(name, "0" * 64, 0) for name in names], "The task's output")
             root = Path(sandbox.work, "tasks")
-            self._outputs = [await upload(self.job.id, root, directory, name, sandbox.user) for name in names]
+            self._outputs = await upload(self.job.id, root, directory, names, sandbox.user)
         except (InvalidJobError, RequestRejectedError) as error:
             if isinstance(error, RequestRejectedError) and error.status == NO_LEASE_STATUS:
                 raise

@@ -61,13 +61,28 @@ class DriverTransfers:
         path = f"/v1/jobs/{job}/files/{sha256}"
         await self._run(lambda identity, pace: download_file(identity, path, sha256, destination, pace))
 
-    async def upload(self, job: str, root: Path, directory: str, name: str, owner: int | None) -> JobFile:
-        """Upload the output file `name` in `directory`. See `open_untrusted` for `root` and `owner`."""
+    async def upload(
+        self, job: str, root: Path, directory: str, names: Sequence[str], owner: int | None
+    ) -> list[JobFile]:
+        """Upload the output files `names` in `directory`. See `open_untrusted` for `root` and `owner`.
+
+        The disk limit applies to their total size. Sparse files and hard links need no room, but the agent reads them.
+        """
+        files, room = [], self._resources.sandbox.limits.disk
+        for name in names:
+            files.append(await self._upload_file(job, root, directory, name, owner, room))
+            room -= files[-1].size
+        return files
+
+    async def _upload_file(
+        self, job: str, root: Path, directory: str, name: str, owner: int | None, room: int
+    ) -> JobFile:
 
         def send(identity: Identity, pace: Callable[[int], None]) -> JobFile:
             with open_untrusted(root, f"{directory}/{name}", owner) as file:
-                if (size := os.fstat(file.fileno()).st_size) > (limit := self._resources.sandbox.limits.disk):
-                    raise TaskFailedError(f"The output {name} exceeds the node's disk limit of {format_size(limit)}.")
+                if (size := os.fstat(file.fileno()).st_size) > room:
+                    limit = format_size(self._resources.sandbox.limits.disk)
+                    raise TaskFailedError(f"With {name}, the outputs exceed the node's disk limit of {limit}.")
                 digest = hashlib.sha256()
                 while file.tell() < size and (chunk := file.read(CHUNK_SIZE)):
                     pace(0)
