@@ -39,6 +39,8 @@ MAX_TEXT_SIZE = 100_000
 """Bytes of a command, an argument or a variable. Linux passes no string above 128 KiB to a program."""
 MAX_CONTAINER_VARIABLE_SIZE = 60_000
 """Bytes. Podman reads variables from a file, whose lines must be shorter than 64 KiB."""
+MAX_PACKAGES_LENGTH = 2000
+"""Characters of a job's package requirements. Each allocation round parses them for each node."""
 MAX_PATH_SIZE = 1000
 MAX_OUTPUT_PATHS_SIZE = 400_000
 """Bytes of all output paths of a task. Each byte can count as a value, and an agent's message may have 500,000."""
@@ -383,6 +385,10 @@ def _validate_spec(spec: JobSpec) -> None:
             f"The command, arguments and variables must be UTF-8 without NUL, and have at most "
             f"{format_size(MAX_TEXT_SIZE)} together. Pass large data as an input file."
         )
+    if sum(len(text) + 1 for text in spec.requirement.packages) > MAX_PACKAGES_LENGTH:
+        raise InvalidJobError(f"The required packages exceed {MAX_PACKAGES_LENGTH:,} characters. Require fewer.")
+    if sum(len(name) + 1 for name in spec.requirement.nodes) > MAX_TEXT_SIZE:
+        raise InvalidJobError(f"The names of the required nodes exceed {MAX_TEXT_SIZE:,} characters. Use a pool.")
     parse_requirement(spec.requirement.to_spec())
     for label, seconds in (("timeout", spec.timeout), ("CPU timeout", spec.cpu_timeout)):
         if not 0 <= seconds <= MAX_TIMEOUT:

@@ -7,6 +7,7 @@ User input such as ``@mesh.task(ram="64GB", gpu=0.5)`` is validated and converte
 from __future__ import annotations
 
 import re
+import sys
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, fields
 from typing import Any
@@ -135,7 +136,7 @@ def invalid_value_error(name: str, value: object, expected: str) -> InvalidRequi
 
 
 def _parse_positive(name: str, value: object, expected: str) -> float:
-    if isinstance(value, bool) or not isinstance(value, int | float) or not 0 < value < float("inf"):
+    if isinstance(value, bool) or not isinstance(value, int | float) or not 0 < value <= sys.float_info.max:
         raise invalid_value_error(name, value, expected)
     return float(value)
 

@@ -5,8 +5,9 @@ import tracemalloc
 import msgspec
 import pytest
 
-from computemesh.exceptions import InvalidJobError
+from computemesh.exceptions import InvalidJobError, InvalidRequirementError
 from computemesh.models.batch import ExecutorKind, JobFile, JobRequest, JobSpec, TaskSpec, validate_request
+from computemesh.models.requirements import Requirement
 
 
 def validate(*payloads, name="", task_inputs=(), **options):
@@ -73,3 +74,11 @@ def test_deep_paths_need_little_memory():
     finally:
         tracemalloc.stop()
     assert peak < 10**6
+
+
+@pytest.mark.parametrize(
+    "fields", [{"ram": 10**400}, {"network": 10**400}, {"packages": ("dask",) * 500}, {"nodes": ("desk",) * 30_000}]
+)
+def test_huge_requirement(fields):
+    with pytest.raises((InvalidJobError, InvalidRequirementError)):
+        validate(b"{}", requirement=Requirement(**fields))
