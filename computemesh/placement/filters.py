@@ -135,8 +135,12 @@ def unmet_packages(required: tuple[str, ...], installed: dict[str, str] | None) 
     for text in required:
         package = PackageRequirement(text)
         version = installed.get(canonicalize_name(package.name))
+        try:
+            satisfied = version is not None and package.specifier.contains(version, prereleases=True)
+        except ValueError:  # Python does not convert numbers with thousands of digits.
+            satisfied = False
         if version is None:
             reasons.append(f"has no {package.name}")
-        elif not package.specifier.contains(version, prereleases=True):
+        elif not satisfied:
             reasons.append(f"has {package.name} {version}, needs {package.specifier}")
     return reasons

@@ -19,7 +19,7 @@ from computemesh.models.node import (
 )
 from computemesh.models.requirements import parse_requirement
 from computemesh.placement import scoring
-from computemesh.placement.filters import EligibilityLimits, unmet_requirements, unschedulable_reasons
+from computemesh.placement.filters import EligibilityLimits, unmet_packages, unmet_requirements, unschedulable_reasons
 
 GB = 10**9
 CPU_NODE = Node(NodeInfo("n", cores=8, ram=16 * GB, core_speed=2.0, packages={"torch": "2.5.1"}), Sample(time=0))
@@ -169,3 +169,8 @@ def test_penalty_range():
     weights = scoring.ScoreWeights(max_penalty=3.0)
     assert scoring.penalty(1.0, weights) == 0
     assert scoring.penalty(0.0, weights) == 3.0
+
+
+@pytest.mark.parametrize(("required", "installed"), [("1" * 5000, "1"), ("1", "1" * 5000)], ids=["job", "node"])
+def test_huge_version_is_unmet(required: str, installed: str) -> None:
+    assert unmet_packages((f"dask>={required}",), {"dask": installed})
