@@ -30,6 +30,8 @@ MAX_ACTIVE_JOBS = 1000
 MAX_JOB_LOG_SIZE = 100 * 10**6
 ROW_SIZE = 200
 """Bytes that each task and each log entry counts for, in addition to its text."""
+SHORT_ERROR_LENGTH = 300
+"""Characters of a task's error that are stored even if its user has no room left."""
 INSERT_BATCH_SIZE = 5000
 _UNFINISHED = (TaskState.PENDING, TaskState.RUNNING)
 _RETRIABLE = (TaskState.FAILED, TaskState.CANCELLED)
@@ -259,6 +261,8 @@ class Transaction:
         task = self.connection.execute(_SELECT_TASK, {"job_id": lease.job, "task": lease.index}).one()
         state = decide_state(report.outcome, task.attempts, self.state.jobs[lease.job].spec.retries)
         error_text = report.error.decode(errors="replace").replace("\0", "\ufffd")
+        if len(error_text) > SHORT_ERROR_LENGTH and self._explain_lack_of_room(user, size + len(error_text)):
+            error_text = error_text[:SHORT_ERROR_LENGTH] + "…"
         if notice := _describe_end(report.outcome, state, task.attempts + 1, error_text):
             self.append_log(node, lease.id, notice)
         if report.outcome in (Outcome.INTERRUPTED, Outcome.REJECTED):

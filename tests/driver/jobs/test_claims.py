@@ -11,6 +11,7 @@ from computemesh.exceptions import RequestRejectedError
 from computemesh.models.batch import ExecutorKind, JobSpec
 from computemesh.models.node import BatchSupport, Node, NodeInfo, TaskAllowlist
 from computemesh.models.requirements import Requirement
+from computemesh.protocol.batch import Outcome, TaskFinished
 from tests.driver.jobs.helpers import make_report, open_queue, submit
 
 
@@ -133,3 +134,15 @@ def test_unsatisfiable_reasons():
     assert not placement.explain_unsatisfiable(spec, "ada", [], rule_pools=())
     message = placement.explain_unsatisfiable(spec, "ada", [*nodes, Node(NodeInfo("old"))], rule_pools=())
     assert "desk is not in pool 'night', rack only accepts tasks from user bob, old does not support shell" in message
+
+
+def test_errors_are_shortened_without_room(tmp_path):
+    queue = open_queue(tmp_path / "small", size_limit=6000)
+    job = submit(queue, "ada", [1, 1], retries=0)
+    with queue.transaction() as transaction:
+        while task := transaction.claim(job, "desk"):
+            error = b"failed\n" + b"x" * 3000
+            transaction.finish("desk", TaskFinished(lease=task.lease, outcome=Outcome.FAILED, error=error), "olga")
+        tasks = queries.list_tasks(transaction.connection, job, 0, 2, None)
+    queue.store.close()
+    assert [len(task.error) for task in tasks] == [3007, 301]
