@@ -37,7 +37,7 @@ from computemesh.kernel.client.futures import LIVE_DISPLAY_DURATION, MeshFuture
 from computemesh.kernel.display.progress import format_elapsed, format_panel_link
 from computemesh.kernel.display.renderers import show_live
 from computemesh.kernel.display.reports import format_html_row, format_table
-from computemesh.models.batch import JOB_ID, SDK_KIND
+from computemesh.models.batch import JOB_ID, SDK_KIND, JobInfo
 from computemesh.models.clusters import ClusterInfo, ClusterPhase
 from computemesh.models.jobs import DetachedJobRecord
 from computemesh.models.requirements import invalid_value_error
@@ -425,7 +425,7 @@ def job(id: str | int) -> Job | BatchJob:  # noqa: A002
     if not name or name.isdigit() or (queue := _open_queue(connection)) is None:
         return _find_cluster_job(id)
     try:
-        found = create_handle(queue, queue.get(name))
+        info = _find_newest(queue, name)
     except DriverError as error:
         is_missing = isinstance(error, RequestRejectedError) and error.status < 500
         if JOB_ID.fullmatch(name):
@@ -436,7 +436,10 @@ def job(id: str | int) -> Job | BatchJob:  # noqa: A002
             if is_missing:
                 raise
             raise error from None
-    if not JOB_ID.fullmatch(name) and (connection is not None or _has_named_job(queue, name)):
+    if info.kind == SDK_KIND:
+        return _find_cluster_job(id)
+    found = create_handle(queue, info)
+    if not JOB_ID.fullmatch(name) and connection is not None:  # The driver omits the jobs of a busy scheduler.
         with log_and_suppress(JobNotFoundError):
             candidates: tuple[Job | BatchJob, ...] = (found, _find_cluster_job(id))
             return max(candidates, key=lambda item: item.created_at)
@@ -452,8 +455,15 @@ def _open_queue(mesh: Mesh | None) -> JobClient | None:
     return None if identity is None else JobClient(DriverClient(identity))
 
 
-def _has_named_job(queue: JobClient, name: str) -> bool:
-    return any(info.kind == SDK_KIND and info.id == name for info in queue.list_jobs(count=MAX_LISTED_JOBS))
+def _find_newest(queue: JobClient, name: str) -> JobInfo:
+    try:
+        return queue.get(name)
+    except RequestRejectedError as error:
+        if error.status == 409:  # The driver does not choose between a batch job and an SDK job.
+            for info in queue.list_jobs(count=MAX_LISTED_JOBS):
+                if info.name == name:
+                    return info
+        raise
 
 
 def _find_cluster_job(id: str | int) -> Job:  # noqa: A002

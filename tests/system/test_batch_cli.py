@@ -177,6 +177,13 @@ assert mesh.job("twin").result() == [1]
 mesh.submit(abs, -2, job="twin")
 assert mesh.job("twin").result() == 2
 assert sum(job.id == "twin" for job in mesh.jobs()) == 1
+mesh.submit(abs, -3, job="single")
+assert mesh.job("single").result() == 3
 print(mesh.jobs())
 """
     assert "(twin)" in alice.python("-c", source)[0]
+    assert ["single", "single", "alice", "sdk"] in [
+        row.split()[:4] for row in alice.mesh("jobs", "list")[0].split("\n")
+    ]
+    alice.mesh("submit", "--shell", "echo 4", "--no-env", "--name", "twin", "--wait")
+    assert alice.python("-c", "import computemesh as m; print(m.job('twin').result())")[0] == "[4]\n"

@@ -1,0 +1,40 @@
+"""Lookups, listings and results, with a substitute for the driver."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import pytest
+
+from computemesh.exceptions import RequestRejectedError
+from computemesh.kernel.client import jobs
+from computemesh.models.batch import SDK_KIND, JobInfo, TaskCounts
+
+
+def describe(job: str, name: str, kind: str = "shell", created_at: float = 1.0, **counts: int) -> JobInfo:
+    tasks = TaskCounts(**counts)
+    return JobInfo(job, "ada", name, kind, "", tasks.state, tasks, created_at)
+
+
+class Queue:
+    """Like the driver, it rejects a name that two jobs have."""
+
+    def __init__(self, *listed: JobInfo) -> None:
+        self.listed = sorted(listed, key=lambda info: -info.created_at)
+        self.driver = SimpleNamespace(identity=SimpleNamespace(name="ada"))
+
+    def list_jobs(self, all_users: bool = False, count: int = 200) -> list[JobInfo]:
+        return self.listed
+
+    def get(self, job: str, wait: float = 0.0) -> JobInfo:
+        if len(matches := [info for info in self.listed if job in (info.id, info.name)]) != 1:
+            raise RequestRejectedError(f"You have {len(matches)} jobs named {job!r}.", 409 if matches else 404)
+        return matches[0]
+
+
+@pytest.mark.parametrize(("batch_times", "kind"), [([], "map"), ([1.0], "map"), ([3.0], "shell")])
+def test_name_selects_newest_job(monkeypatch, batch_times, kind):
+    batch = [describe("job-0123456789", "twin", created_at=time) for time in batch_times]
+    monkeypatch.setattr(jobs, "_open_queue", lambda _: Queue(describe("twin", "twin", SDK_KIND, 2.0), *batch))
+    monkeypatch.setattr(jobs, "_find_cluster_job", lambda _: SimpleNamespace(kind="map", created_at=2.0))
+    assert jobs.job("twin").kind == kind
