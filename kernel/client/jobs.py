@@ -382,18 +382,23 @@ def jobs() -> JobList:
     >>> [(job.id, job.status) for job in mesh.jobs()]  # doctest: +SKIP
     [('nightly', 'finished')]
     """
-    mesh = get_mesh()
-    client = mesh.client
-    local = [Job(*record, client) for record in list(_local_jobs.values())]
-    available: list[Job | BatchJob] = [job for job in local if job.status != "released"]
-    available += [_load_job(client, record) for record in _prune_records(client)]
-    available += [_load_job(other.client(), other.record) for other in _find_other_jobs(mesh) if other.client]
-    if (queue := _open_queue(mesh)) is not None:
+    connection = get_open_mesh()
+    available: list[Job | BatchJob] = []
+    needs_cluster = True
+    if (queue := _open_queue(connection)) is not None:
         try:
             listed = queue.list_jobs(count=MAX_LISTED_JOBS)
             available += [create_handle(queue, info) for info in listed if info.kind != SDK_KIND]
+            needs_cluster = any(info.kind == SDK_KIND for info in listed)
         except DriverError as error:  # A cluster keeps running while the driver restarts.
             print(f"Batch jobs are not listed. {error}", file=sys.stderr)
+    if needs_cluster or connection is not None or _local_jobs:
+        mesh = get_mesh()
+        client = mesh.client
+        local = [Job(*record, client) for record in list(_local_jobs.values())]
+        available += [job for job in local if job.status != "released"]
+        available += [_load_job(client, record) for record in _prune_records(client)]
+        available += [_load_job(other.client(), other.record) for other in _find_other_jobs(mesh) if other.client]
     return JobList(sorted(available, key=lambda job: job.created_at, reverse=True))
 
 

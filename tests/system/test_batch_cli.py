@@ -99,6 +99,7 @@ def test_grid_search_example(alice: Terminal, cluster: MeshHarness) -> None:
     assert min(rows, key=lambda row: float(row["loss"]))["learning_rate"] == "0.1"
     source = "import computemesh as m; j = m.job('grid'); print(len(j.result()), j.to_dataframe().loss.min() < 0.02)"
     assert alice.python("-c", source)[0] == "6 True\n"
+    assert "(grid)" in alice.python("-c", "import computemesh as m; print(m.jobs())")[0]
     assert not cluster.api.clusters()
 
 

@@ -38,3 +38,11 @@ def test_name_selects_newest_job(monkeypatch, batch_times, kind):
     monkeypatch.setattr(jobs, "_open_queue", lambda _: Queue(describe("twin", "twin", SDK_KIND, 2.0), *batch))
     monkeypatch.setattr(jobs, "_find_cluster_job", lambda _: SimpleNamespace(kind="map", created_at=2.0))
     assert jobs.job("twin").kind == kind
+
+
+def test_batch_listing_needs_no_cluster(monkeypatch):
+    monkeypatch.setattr(jobs, "_open_queue", lambda _: Queue(describe("job-0123456789", "grid")))
+    monkeypatch.setattr(jobs, "_local_jobs", {})
+    monkeypatch.setattr(jobs, "get_open_mesh", lambda: None)
+    monkeypatch.setattr(jobs, "get_mesh", lambda: pytest.fail("A cluster was started."))
+    assert [job.name for job in jobs.jobs()] == ["grid"]
