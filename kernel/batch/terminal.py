@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import csv
+import io
 import json
 import sys
 import time
@@ -104,9 +105,8 @@ def show_results(job: BatchJob, tasks: Sequence[TaskInfo], as_json: bool, as_csv
     elif as_csv:
         columns, rows = to_table(tasks)
         escape = escape_control_characters if sys.stdout.isatty() else str
-        writer = csv.writer(sys.stdout, lineterminator="\n")
-        writer.writerow(map(escape, columns))
-        writer.writerows([escape(_format_cell(cell)) for cell in row] for row in rows)
+        sys.stdout.write(_format_csv_line(map(escape, columns)))
+        sys.stdout.writelines(_format_csv_line(escape(_format_cell(cell)) for cell in row) for row in rows)
     else:
         columns, rows = to_table(tasks)
         # The last two columns are the seconds and the error, which `show_errors` prints in full.
@@ -119,6 +119,12 @@ def show_results(job: BatchJob, tasks: Sequence[TaskInfo], as_json: bool, as_csv
     advice = f"`mesh jobs retry {job.id}` runs them again" if job.info.state.finished else "Use --wait to wait for them"
     click.echo(f"Not all tasks have succeeded ({format_counts(job.info.counts)}). {advice}.", err=True)
     return 1
+
+
+def _format_csv_line(cells: Iterable[str]) -> str:
+    # Some versions of Python quote a carriage return only if the line terminator has one.
+    csv.writer(line := io.StringIO(), lineterminator="\r\n").writerow(cells)
+    return line.getvalue().removesuffix("\r\n") + "\n"
 
 
 def show_table(job: SqlJob, as_json: bool, as_csv: bool, out: Path | None) -> None:

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import csv
+import io
 from types import SimpleNamespace
 
 import pytest
 
 from computemesh.exceptions import RequestRejectedError
+from computemesh.kernel.batch import terminal
+from computemesh.kernel.batch.handle import BatchJob
 from computemesh.kernel.client import jobs
-from computemesh.models.batch import SDK_KIND, JobInfo, TaskCounts
+from computemesh.models.batch import SDK_KIND, JobInfo, TaskCounts, TaskInfo, TaskState
 
 
 def describe(job: str, name: str, kind: str = "shell", created_at: float = 1.0, **counts: int) -> JobInfo:
@@ -46,3 +50,10 @@ def test_batch_listing_needs_no_cluster(monkeypatch):
     monkeypatch.setattr(jobs, "get_open_mesh", lambda: None)
     monkeypatch.setattr(jobs, "get_mesh", lambda: pytest.fail("A cluster was started."))
     assert [job.name for job in jobs.jobs()] == ["grid"]
+
+
+def test_csv_keeps_carriage_returns(capsys):
+    task = TaskInfo(0, TaskState.SUCCEEDED, "{}", '"10%\\r20%"')
+    terminal.show_results(BatchJob(Queue(), describe("job-1", "", succeeded=1)), [task], as_json=False, as_csv=True)
+    rows = csv.DictReader(io.StringIO(capsys.readouterr().out, newline=""))
+    assert [row["result"] for row in rows] == ["10%\r20%"]
