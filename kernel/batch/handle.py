@@ -120,9 +120,12 @@ class BatchJob:
         >>> [task.error for task in mesh.job("grid").tasks() if task.state == "failed"]  # doctest: +SKIP
         []
         """
-        tasks = list(self._client.iterate_tasks(self.id))
-        info = self._refresh()
-        return [add_job_error(task, info) for task in tasks]
+        while True:
+            tasks = list(self._client.iterate_tasks(self.id))
+            info = self._refresh()
+            # The job can finish between the requests.
+            if not info.state.finished or all(task.state.finished for task in tasks):
+                return [add_job_error(task, info) for task in tasks]
 
     def result(self, timeout: float | None = None) -> list[Any]:
         """Wait for all tasks, and return their results in the order of the payloads.
@@ -148,8 +151,12 @@ class BatchJob:
         >>> mesh.job("squares").result(timeout=60)  # doctest: +SKIP
         [1, 4, 9]
         """
+        start = time.monotonic()
         self.wait(timeout)
         tasks = self.tasks()
+        while not self.info.state.finished:  # Another client has retried the job.
+            self.wait(None if timeout is None else max(0.0, start + timeout - time.monotonic()))
+            tasks = self.tasks()
         if others := [task for task in tasks if task.state is not TaskState.SUCCEEDED]:
             task = next((task for task in others if task.state is TaskState.FAILED), others[0])
             raise JobFailedError(

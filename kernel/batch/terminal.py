@@ -150,7 +150,9 @@ def wait_for_tasks(job: BatchJob) -> list[TaskInfo]:
         while True:
             _show_progress(job)
             try:
-                return job.tasks()
+                tasks = job.tasks()
+                if job.info.state.finished:  # Otherwise, another client has retried the job.
+                    return tasks
             except DriverUnreachableError:
                 time.sleep(RETRY_DELAY)
     except KeyboardInterrupt:

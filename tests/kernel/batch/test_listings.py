@@ -57,3 +57,28 @@ def test_csv_keeps_carriage_returns(capsys):
     terminal.show_results(BatchJob(Queue(), describe("job-1", "", succeeded=1)), [task], as_json=False, as_csv=True)
     rows = csv.DictReader(io.StringIO(capsys.readouterr().out, newline=""))
     assert [row["result"] for row in rows] == ["10%\r20%"]
+
+
+def open_changing_job(*states: TaskState) -> BatchJob:
+    """Return a job whose only task has the next of `states` in each request, and then keeps the last one."""
+    remaining = iter(states)
+
+    def get(*_: object) -> JobInfo:
+        return describe("job-1", "", **{next(remaining, states[-1]).value: 1})
+
+    def iterate_tasks(_: str) -> list[TaskInfo]:
+        return [TaskInfo(0, next(remaining, states[-1]), "{}", "7")]
+
+    return BatchJob(SimpleNamespace(get=get, iterate_tasks=iterate_tasks), describe("job-1", "", pending=1))
+
+
+def test_finished_job_has_no_running_tasks():
+    job = open_changing_job(TaskState.RUNNING, TaskState.SUCCEEDED)
+    assert [task.state for task in job.tasks()] == [job.info.state]
+
+
+@pytest.mark.parametrize("wait", [BatchJob.result, terminal.wait_for_tasks])
+def test_wait_continues_after_retry(wait):
+    job = open_changing_job(TaskState.FAILED, TaskState.PENDING, TaskState.RUNNING, TaskState.SUCCEEDED)
+    wait(job)
+    assert job.info.state is TaskState.SUCCEEDED
