@@ -330,12 +330,13 @@ def status(job: str, as_json: bool, home: Path | None) -> None:
     from itertools import islice
 
     from computemesh.kernel.batch import terminal
-    from computemesh.models.batch import TaskState
+    from computemesh.models.batch import SDK_KIND, TaskState
 
     client, handle = _open_job(home, job, manage=True)
     info = handle.info
     (terminal.print_json if as_json else terminal.show_status)(info)
-    if not as_json and info.counts.failed and not info.error and info.user == client.driver.identity.name:
+    can_read_tasks = info.kind != SDK_KIND and info.user == client.driver.identity.name
+    if not as_json and info.counts.failed and not info.error and can_read_tasks:
         terminal.show_errors(islice(client.iterate_tasks(info.id, TaskState.FAILED), 5000))
 
 

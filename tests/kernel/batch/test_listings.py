@@ -7,9 +7,10 @@ import io
 from types import SimpleNamespace
 
 import pytest
+from click.testing import CliRunner
 
 from computemesh.exceptions import RequestRejectedError
-from computemesh.kernel.batch import terminal
+from computemesh.kernel.batch import cli, terminal
 from computemesh.kernel.batch.handle import BatchJob
 from computemesh.kernel.client import jobs
 from computemesh.models.batch import SDK_KIND, JobInfo, TaskCounts, TaskInfo, TaskState
@@ -82,3 +83,9 @@ def test_wait_continues_after_retry(wait):
     job = open_changing_job(TaskState.FAILED, TaskState.PENDING, TaskState.RUNNING, TaskState.SUCCEEDED)
     wait(job)
     assert job.info.state is TaskState.SUCCEEDED
+
+
+def test_status_of_failed_sdk_job(monkeypatch):
+    monkeypatch.setattr(cli, "connect", lambda *_, **__: Queue(describe("bad", "bad", SDK_KIND, failed=1)))
+    result = CliRunner().invoke(cli.jobs, ["status", "bad"])
+    assert (result.exit_code, "1 failed" in result.stdout) == (0, True)
