@@ -18,7 +18,7 @@ from computemesh.exceptions import DriverUnreachableError
 from computemesh.kernel.batch.handle import BatchJob
 from computemesh.kernel.batch.results import escape_text, format_counts, to_record, to_table
 from computemesh.kernel.batch.sql_job import SqlJob
-from computemesh.models.batch import JobInfo, TaskInfo, TaskState
+from computemesh.models.batch import SDK_KIND, JobInfo, TaskInfo, TaskState
 from computemesh.models.credits import CreditSettings, CreditSummary, Transfer
 from computemesh.net.job_client import RETRY_DELAY, JobClient
 from computemesh.utils.formatting import escape_control_characters, format_count, format_timestamp
@@ -48,7 +48,10 @@ def _format_cell(value: object) -> str:
 
 
 def show_jobs(jobs: Sequence[JobInfo]) -> None:
-    """Print the table of ``mesh jobs list``."""
+    """Print the table of ``mesh jobs list``. Notices about missing jobs go to stderr."""
+    notices = [job for job in jobs if job.kind == SDK_KIND and job.error]
+    for notice in notices:
+        click.echo(escape_control_characters(notice.error), err=True)
     if not jobs:
         click.echo("There are no jobs. Run `mesh submit` to start one.")
         return
@@ -58,6 +61,7 @@ def show_jobs(jobs: Sequence[JobInfo]) -> None:
             *(format_counts(job.counts), format_timestamp(job.created_at), job.description),
         )
         for job in jobs
+        if job not in notices
     )
     print_table(("ID", "NAME", "USER", "KIND", "STATE", "TASKS", "CREATED", "DESCRIPTION"), rows)
 

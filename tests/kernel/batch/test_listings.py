@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import csv
 import io
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
@@ -89,3 +90,14 @@ def test_status_of_failed_sdk_job(monkeypatch):
     monkeypatch.setattr(cli, "connect", lambda *_, **__: Queue(describe("bad", "bad", SDK_KIND, failed=1)))
     result = CliRunner().invoke(cli.jobs, ["status", "bad"])
     assert (result.exit_code, "1 failed" in result.stdout) == (0, True)
+
+
+def test_list_explains_missing_sdk_jobs(monkeypatch):
+    notice = replace(describe("c-1", "", SDK_KIND), state=TaskState.FAILED, error="Jobs are missing. No \x1bresponse.")
+    queue = Queue(notice, describe("nightly", "nightly", SDK_KIND, running=2))
+    monkeypatch.setattr(cli, "connect", lambda *_, **__: queue)
+    result = CliRunner().invoke(cli.jobs, ["list"])
+    assert [line.split()[:5] for line in result.stdout.splitlines()[1:]] == [
+        ["nightly", "nightly", "ada", "sdk", "running"]
+    ]
+    assert result.stderr == "Jobs are missing. No \\x1bresponse.\n"
