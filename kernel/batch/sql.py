@@ -57,6 +57,19 @@ class SqlPlan:
     tasks: list[dict[str, Path]]
     """For each task, the local source of each input path."""
     environment: EnvironmentSpec
+    versions: dict[Path, tuple[int, int]]
+    """The size and the modification time of each file before its types were inferred."""
+
+    def check_unchanged(self) -> None:
+        """Raise `InvalidJobError` if a file has changed. Tasks could round its new values or omit its new columns."""
+        for file, planned in self.versions.items():
+            if _get_version(file) != planned:
+                raise InvalidJobError(f"{file} changed during the submission. Submit again when it is complete.")
+
+
+def _get_version(file: Path) -> tuple[int, int]:
+    status = file.stat()
+    return status.st_size, status.st_mtime_ns
 
 
 def plan_job(
@@ -76,6 +89,7 @@ def plan_job(
     with _connect("Cannot read the input files", InvalidJobError) as connection:
         _check_queries(connection, query, combine)
         files = find_files(patterns)
+        versions = {file: _get_version(file) for file in files}
         file_format, keys = _get_common_format(files), _get_common_keys(files)
         columns = _infer_columns(connection, files, file_format, keys, types or {})
     groups: dict[object, dict[str, Path]] = {}
@@ -87,7 +101,8 @@ def plan_job(
         group["/".join(("mesh-input", *partition, f"{index}-{name}.{file_format}{suffix}"))] = file
     python = f"{sys.version_info.major}.{sys.version_info.minor}"
     environment = EnvironmentSpec(python, (Package("duckdb", version("duckdb")),))
-    return SqlPlan(plan_query(query, file_format, columns, keys, combine), list(groups.values()), environment)
+    settings = plan_query(query, file_format, columns, keys, combine)
+    return SqlPlan(settings, list(groups.values()), environment, versions)
 
 
 def plan_query(

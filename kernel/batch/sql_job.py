@@ -168,6 +168,7 @@ def submit_sql(
         own = tuple(files.add_file(name, path) for name, path in sources.items())
         payload = {"files": list(sources), "cost": max(1, sum(file.size for file in own))}
         tasks.append(TaskSpec(msgspec.Raw(json.dumps(payload).encode()), own))
+    plan.check_unchanged()
     shared = merge_files(file for pattern in inputs for file in files.add_pattern(pattern))
     spec = msgspec.structs.replace(request.spec, inputs=shared, outputs=(SQL_OUTPUT,), sql=plan.settings)
     # Administrators can read a description, and a query can contain secrets.

@@ -11,8 +11,9 @@ import duckdb
 import pytest
 
 from computemesh.exceptions import ComputeMeshError, ConfigurationError, InvalidJobError
-from computemesh.kernel.batch.sql import open_result, plan_job
-from computemesh.models.batch import SqlColumn, SqlSettings
+from computemesh.kernel.batch import sql_job
+from computemesh.kernel.batch.sql import SqlPlan, open_result, plan_job
+from computemesh.models.batch import ExecutorKind, JobRequest, JobSpec, SqlColumn, SqlSettings
 
 SETTINGS = SqlSettings("csv", (), (SqlColumn("x", "HUGEINT"),), ("VARCHAR",))
 
@@ -100,3 +101,16 @@ def test_parquet_keeps_wide_integers(tmp_path: Path) -> None:
     with open_result(replace(SETTINGS, combine="SELECT sum(x) FROM results"), [1, 1], fetch) as table:
         table.write_parquet(tmp_path / "out.parquet")
     assert duckdb.sql(f"FROM '{tmp_path}/out.parquet'").fetchall() == [(2**64 - 2,)]
+
+
+def test_file_changes_after_inference(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def plan_and_append(*arguments: object) -> SqlPlan:
+        plan = plan_job(*arguments)
+        write_files(tmp_path, {"a.csv": "x\n1\n1.5\n"})  # A task would round this value.
+        return plan
+
+    write_files(tmp_path, {"a.csv": "x\n1\n"})
+    monkeypatch.setattr(sql_job, "plan_job", plan_and_append)
+    monkeypatch.setattr(sql_job, "submit_job", lambda *_: pytest.fail("The job was submitted."))
+    with pytest.raises(InvalidJobError, match=r"a\.csv changed"):
+        sql_job.submit_sql(None, JobRequest(JobSpec(ExecutorKind.SQL, "FROM input"), []), [str(tmp_path)])
