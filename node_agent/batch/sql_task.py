@@ -43,8 +43,9 @@ def _select_file(
     if not Path(path).stat().st_size:
         return f"SELECT {_select_columns(types, ())} WHERE false"
     options = [_quote(glob.escape(path)), f"hive_partitioning = {bool(keys)}"]
+    by_name = {name.lower(): kind for name, kind in types.items()}
     if keys:
-        options.append(f"hive_types = {_format_types({key: types[key] for key in keys})}")
+        options.append(f"hive_types = {_format_types({key: by_name[key.lower()] for key in keys})}")
     # Text is parsed as the job's type. A cast from the file's own type would turn 1.50 into '1.5'.
     stored = {name: kind for name, kind in types.items() if name not in keys}
     if file_format == "json":
@@ -53,7 +54,6 @@ def _select_file(
         options.append("sample_size = -1")
     present = connection.sql(f"FROM read_{file_format}({', '.join(options)})").columns
     if file_format == "csv":
-        by_name = {name.lower(): kind for name, kind in types.items()}
         options.append(
             f"types = {_format_types({name: by_name[name.lower()] for name in present if name not in keys})}"
         )

@@ -57,6 +57,7 @@ FILES = {
         "d.json": "",
     },
     "hive csv": {"k=1/a.csv": "x\n1\n", "k=1/b.csv": "x,y\n2,3\n", "k=02/a.csv": "x\n4\n", "k=z/a.csv": "x\n5\n"},
+    "hive csv case": {"K=1/a.csv": "x,k\n1,7\n", "K=2/a.csv": "x,k\n2,8\n"},
     "hive json": {"k=1/a.json": '{"x": 1}', "k=NULL/a.json": '{"x": 2.5}'},
 }
 VALUES = [
