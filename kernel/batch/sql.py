@@ -132,7 +132,7 @@ def find_files(patterns: Iterable[str | os.PathLike[str]]) -> list[Path]:
     """Return the files for paths, glob patterns and directories. A file that matches twice is listed once."""
     found: dict[Path, None] = {}
     for pattern in patterns:
-        path = Path(pattern).expanduser()
+        path = Path(os.path.expanduser(pattern))  # noqa: PTH111 - `Path.expanduser` raises for an unknown user
         matches = [path] if path.exists() else map(Path, sorted(glob.glob(str(path), recursive=True)))  # noqa: PTH207
         if not (files := [file for match in matches if match is path or _is_data(match) for file in _walk(match)]):
             raise InvalidJobError(f"No file matches {pattern}. Pass local files, glob patterns or directories.")

@@ -135,7 +135,7 @@ def create_handle(client: JobClient, info: JobInfo) -> BatchJob:
 
 def check_destination(path: str | os.PathLike[str]) -> Path:
     """Return the path of an output file. Raise `ConfigurationError` if the file cannot be created."""
-    destination = Path(path).expanduser()
+    destination = Path(os.path.expanduser(path))  # noqa: PTH111 - `Path.expanduser` raises for an unknown user
     if destination.suffix.lower() not in (".parquet", ".pq"):
         raise ConfigurationError(f"{destination} would contain Parquet data. Use a name that ends with .parquet.")
     if destination.is_dir() or not destination.parent.is_dir() or not os.access(destination.parent, os.W_OK):

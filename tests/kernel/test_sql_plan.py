@@ -114,3 +114,10 @@ def test_file_changes_after_inference(tmp_path: Path, monkeypatch: pytest.Monkey
     monkeypatch.setattr(sql_job, "submit_job", lambda *_: pytest.fail("The job was submitted."))
     with pytest.raises(InvalidJobError, match=r"a\.csv changed"):
         sql_job.submit_sql(None, JobRequest(JobSpec(ExecutorKind.SQL, "FROM input"), []), [str(tmp_path)])
+
+
+def test_tilde_without_user() -> None:
+    with pytest.raises(InvalidJobError, match="No file matches"):
+        plan_job("FROM input", ["~no-such-user/a.csv"])
+    with pytest.raises(ConfigurationError, match="Cannot write"):
+        sql_job.check_destination("~no-such-user/a.parquet")
