@@ -35,7 +35,10 @@ class JobShares:
 
     def __init__(self, queue: JobQueue, on_round: Callable[[], None]) -> None:
         self._queue, self._on_round = queue, on_round
-        self.grants: Mapping[str, Mapping[str, Resources]] = {}
+        # After a restart of the driver, running tasks keep their slots. The next round adds their memory and GPUs.
+        self.grants: Mapping[str, Mapping[str, Resources]] = {
+            user: {node: (slots, 0, 0) for node, slots in nodes.items()} for user, nodes in self.count_slots().items()
+        }
         self.max_slots: Mapping[str, int] = {}
         self.eligible: Mapping[str, frozenset[str]] = {}
         """See `ClaimLimits` for these three attributes."""
