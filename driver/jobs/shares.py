@@ -44,6 +44,8 @@ class JobShares:
         """See `ClaimLimits` for these three attributes."""
         self.exclusions: Mapping[str, Mapping[str, Exclusion]] = {}
         """By job and node."""
+        self._succeeded: Mapping[str, int] = {}
+        """By job, the number of succeeded tasks when one of its exclusions last timed out."""
 
     @property
     def users(self) -> set[str]:
@@ -70,6 +72,12 @@ class JobShares:
     def expire_exclusions(self) -> None:
         """Forget the exclusions that have timed out, and those of finished jobs."""
         cutoff, active = time.monotonic() - EXCLUSION_TIMEOUT, self._queue.state.jobs
+        expired = {job for job, nodes in self.exclusions.items() if any(item.time <= cutoff for item in nodes.values())}
+        self._succeeded = {
+            job: active[job].counts.succeeded if job in expired else self._succeeded[job]
+            for job in expired.union(self._succeeded)
+            if job in active
+        }
         self.exclusions = {
             job: {node: exclusion for node, exclusion in nodes.items() if exclusion.time > cutoff}
             for job, nodes in self.exclusions.items()
@@ -128,9 +136,9 @@ class JobShares:
         self._on_round()
 
     def explain_failure(self, job: ActiveJob, nodes: Sequence[Node], limits: EligibilityLimits) -> str:
-        """Return an error if nodes have rejected a job that has never worked, and it should wait for no other node."""
+        """Return an error if nodes have rejected a job that makes no progress, and it awaits no other node."""
         rejections = self.exclusions.get(job.id)
-        if not rejections or job.counts.running or job.counts.succeeded:
+        if not rejections or job.counts.running or job.counts.succeeded > self._succeeded.get(job.id, 0):
             return ""
         for node in nodes:
             untried = node.name not in rejections and not placement.explain_exclusion(job.spec, job.user, node)

@@ -6,7 +6,8 @@ from computemesh.driver.allocation.allocator import NodeOffer, allocate
 from computemesh.driver.allocation.quotas import Quotas
 from computemesh.driver.jobs.shares import JobShares
 from computemesh.models.node import BatchSupport, Node, NodeInfo
-from tests.driver.jobs.helpers import open_queue, submit
+from computemesh.placement.filters import EligibilityLimits
+from tests.driver.jobs.helpers import make_report, open_queue, submit
 
 
 @pytest.fixture
@@ -34,3 +35,24 @@ def test_restart_keeps_grants_of_running_tasks(queue):
     run_round(shares, fast=2.0)  # This node reconnects first.
     run_round(shares, fast=2.0, slow=1.0)
     assert shares.grants["ada"].get("slow") == (2, 0, 0)
+
+
+def test_job_fails_if_rejected_again_without_progress(queue, monkeypatch):
+    monkeypatch.setattr("computemesh.driver.jobs.shares.EXCLUSION_TIMEOUT", -1.0)
+    job, shares = submit(queue, "ada", [1] * 3), JobShares(queue, lambda: None)
+
+    def succeed():
+        with queue.transaction() as transaction:
+            transaction.finish("desk", make_report(transaction.claim(job, "desk").lease), "olga")
+
+    def reject():
+        shares.expire_exclusions()
+        shares.exclude(job, "desk", "The inputs are too large")
+        return shares.explain_failure(queue.state.jobs[job], [make_node("desk")], EligibilityLimits())
+
+    succeed()
+    assert not reject()
+    shares.expire_exclusions()
+    succeed()
+    assert not reject()
+    assert reject() == "No node could run the job. On desk: The inputs are too large"
