@@ -8,7 +8,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
-from computemesh.driver.allocation.ledger import get_task_size
+from computemesh.driver.allocation.ledger import GPU_UNITS, get_task_size
 from computemesh.driver.allocation.model import Resources
 from computemesh.driver.jobs import placement
 from computemesh.driver.jobs.model import ActiveJob, Lease
@@ -52,6 +52,7 @@ class ClaimRound:
     def __init__(self, transaction: Transaction, limits: ClaimLimits, now: float) -> None:
         self._transaction, self._state, self._limits, self._now = transaction, transaction.state, limits, now
         self._used: defaultdict[tuple[str, str], list[int]] = defaultdict(lambda: [0, 0, 0])
+        self._node_used: defaultdict[str, list[int]] = defaultdict(lambda: [0, 0, 0])
         self._node_tasks: Counter[str] = Counter()
         self._user_slots: Counter[str] = Counter()
         self._jobs: defaultdict[str, list[str]] = defaultdict(list)
@@ -81,6 +82,7 @@ class ClaimRound:
         job = self._state.jobs[lease.job]
         for resource, amount in enumerate(get_size(job)):
             self._used[job.user, lease.node][resource] += amount
+            self._node_used[lease.node][resource] += amount
         self._node_tasks[lease.node] += 1
         # Tasks on a suspended or offline node must not keep the user's other tasks waiting.
         self._user_slots[job.user] += job.spec.slots if lease.node in self._limits.nodes else 0
@@ -103,6 +105,10 @@ class ClaimRound:
                 continue
             if not placement.fits(size, (slots, granted[1] - used[1], granted[2] - used[2])):
                 return None  # Smaller tasks of newer jobs would keep this job waiting forever.
+            # The allocator can grant memory and GPUs that another user's tasks still occupy.
+            info, (_, memory, gpus) = limits.nodes[node], self._node_used[node]
+            if not placement.fits(size, (slots, info.ram - memory, len(info.gpus) * GPU_UNITS - gpus)):
+                continue
             if (max_cost := self._get_max_cost(job, node)) and (
                 task := self._transaction.claim(job.id, node, max_cost)
             ):

@@ -5,11 +5,12 @@ from collections import Counter
 
 import pytest
 
+from computemesh.driver.allocation.ledger import GPU_UNITS
 from computemesh.driver.jobs import placement, queries
 from computemesh.driver.jobs.claims import ClaimLimits, ClaimRound
 from computemesh.exceptions import RequestRejectedError
 from computemesh.models.batch import ExecutorKind, JobSpec
-from computemesh.models.node import BatchSupport, Node, NodeInfo, TaskAllowlist
+from computemesh.models.node import BatchSupport, GpuInfo, Node, NodeInfo, TaskAllowlist
 from computemesh.models.requirements import Requirement
 from computemesh.protocol.batch import Outcome, TaskFinished
 from tests.driver.jobs.helpers import make_report, open_queue, submit
@@ -23,15 +24,15 @@ def queue(tmp_path):
 
 
 def make_info(name, speed=1.0, max_tasks=None, **fields):
-    return NodeInfo(name, core_speed=speed, batch=BatchSupport(("shell",), max_tasks), **fields)
+    return NodeInfo(name, core_speed=speed, batch=BatchSupport(("shell",), max_tasks), ram=10**10, **fields)
 
 
-def claim(queue, nodes, slots=1, memory=0, max_slots=None, eligible=None, now=0.0):
+def claim(queue, nodes, slots=1, memory=0, max_slots=None, eligible=None, now=0.0, gpus=0):
     names, users = [info.name for info in nodes], {job.user for job in queue.state.jobs.values()}
     limits = ClaimLimits(
         nodes={info.name: info for info in nodes},
         offers={name: dict.fromkeys(users, slots) for name in names},
-        grants={user: dict.fromkeys(names, (slots, memory, 0)) for user in users},
+        grants={user: dict.fromkeys(names, (slots, memory, gpus * GPU_UNITS)) for user in users},
         max_slots=max_slots or {},
         eligible=dict.fromkeys(queue.state.jobs, frozenset(names)) | (eligible or {}),
     )
@@ -60,6 +61,18 @@ def test_memory_and_quota_limit_claims(queue):
     submit(queue, "ada", [1] * 9, requirement=Requirement(ram=10**9))
     assert len(claim(queue, [make_info("desk")], slots=4, memory=2 * 10**9)) == 2
     assert len(claim(queue, [make_info("desk"), make_info("rack")], 4, 10**10, max_slots={"ada": 5})) == 3
+
+
+@pytest.mark.parametrize("requirement", [Requirement(gpu=1), Requirement(ram=6 * 10**9)])
+def test_claim_waits_for_resources_of_other_user(queue, requirement):
+    nodes = [make_info("desk", gpus=(GpuInfo("A100", 10**10),))]
+    submit(queue, "ada", [1], requirement=requirement)
+    ((_, running),) = claim(queue, nodes, memory=10**10, gpus=1)
+    job = submit(queue, "bob", [1], requirement=requirement)
+    assert not claim(queue, nodes, memory=10**10, gpus=1)
+    with queue.transaction() as transaction:
+        transaction.finish("desk", make_report(running.lease), "olga")
+    assert [task.job for _, task in claim(queue, nodes, memory=10**10, gpus=1)] == [job]
 
 
 def test_task_cap_is_shared_by_users(queue):
