@@ -34,6 +34,8 @@ class ClaimLimits:
     """The part of each user's quota that their clusters do not occupy. Users without a quota have no entry."""
     eligible: Mapping[str, frozenset[str]]
     """By job, the nodes that can run it."""
+    usage: Mapping[str, float]
+    """By user, the recent slot seconds of batch tasks."""
 
 
 def get_speed(info: NodeInfo) -> float:
@@ -71,7 +73,7 @@ class ClaimRound:
             users = [user for user, _ in group]
             while users:
                 # A node's limit on tasks can be lower than its slots, so the users take turns.
-                user = min(users, key=self._user_slots.__getitem__)
+                user = min(users, key=lambda name: (self._user_slots[name], self._limits.usage.get(name, 0.0)))
                 if (task := self._claim(user, node)) is None:
                     users.remove(user)
                 else:

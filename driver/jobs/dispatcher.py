@@ -236,7 +236,9 @@ class Dispatcher:
             for node in self._nodes.cached
             if node.name in granted and not unschedulable_reasons(node, self._nodes.limits)
         }
-        return ClaimLimits(nodes, dict(self._offers), shares.grants, shares.max_slots, shares.get_eligible())
+        return ClaimLimits(
+            nodes, dict(self._offers), shares.grants, shares.max_slots, shares.get_eligible(), shares.usage
+        )
 
     def _may_claim(self, limits: ClaimLimits) -> bool:
         """Return False if a transaction would change nothing. Even an empty one writes to disk."""

@@ -41,7 +41,8 @@ class JobShares:
         }
         self.max_slots: Mapping[str, int] = {}
         self.eligible: Mapping[str, frozenset[str]] = {}
-        """See `ClaimLimits` for these three attributes."""
+        self.usage: Mapping[str, float] = {}
+        """See `ClaimLimits` for these four attributes."""
         self.exclusions: Mapping[str, Mapping[str, Exclusion]] = {}
         """By job and node."""
         self._succeeded: Mapping[str, int] = {}
@@ -93,7 +94,7 @@ class JobShares:
     def build_claims(
         self, nodes: Sequence[Node], offers: Sequence[NodeOffer], usage: Mapping[str, float]
     ) -> list[ClusterClaim]:
-        """Return one claim for each user, and update `eligible`. This can run in a thread."""
+        """Return one claim for each user, and update `eligible` and `usage`. This can run in a thread."""
         state, slots = self._queue.state, {offer.name: offer.slots for offer in offers}
         offered = [node for node in nodes if node.name in slots]
         running = Counter(lease.job for lease in state.leases.values() if lease.node in slots)
@@ -117,7 +118,7 @@ class JobShares:
             claims.append(
                 ClusterClaim(claim_id, user, options, demand, 0, held, busy.get(user, {}), usage=usage.get(user, 0.0))
             )
-        self.eligible = eligible
+        self.eligible, self.usage = eligible, usage
         return claims
 
     def apply(self, assignment: Assignment, offered: set[str], max_slots: Mapping[str, int]) -> None:

@@ -27,7 +27,7 @@ def make_info(name, speed=1.0, max_tasks=None, **fields):
     return NodeInfo(name, core_speed=speed, batch=BatchSupport(("shell",), max_tasks), ram=10**10, **fields)
 
 
-def claim(queue, nodes, slots=1, memory=0, max_slots=None, eligible=None, now=0.0, gpus=0):
+def claim(queue, nodes, slots=1, memory=0, max_slots=None, eligible=None, now=0.0, gpus=0, usage=None):
     names, users = [info.name for info in nodes], {job.user for job in queue.state.jobs.values()}
     limits = ClaimLimits(
         nodes={info.name: info for info in nodes},
@@ -35,6 +35,7 @@ def claim(queue, nodes, slots=1, memory=0, max_slots=None, eligible=None, now=0.
         grants={user: dict.fromkeys(names, (slots, memory, gpus * GPU_UNITS)) for user in users},
         max_slots=max_slots or {},
         eligible=dict.fromkeys(queue.state.jobs, frozenset(names)) | (eligible or {}),
+        usage=usage or {},
     )
     with queue.transaction() as transaction:
         return list(ClaimRound(transaction, limits, now).run())
@@ -79,6 +80,12 @@ def test_task_cap_is_shared_by_users(queue):
     submit(queue, "ada", [1] * 9), submit(queue, "bob", [1] * 9)
     claims = claim(queue, [make_info("desk", max_tasks=2)], slots=4)
     assert Counter(task.user for _, task in claims) == {"ada": 1, "bob": 1}
+
+
+def test_cap_of_one_goes_to_least_usage(queue):
+    submit(queue, "ada", [1] * 9), submit(queue, "bob", [1] * 9)
+    ((_, task),) = claim(queue, [make_info("desk", max_tasks=1)], slots=4, usage={"ada": 60.0})
+    assert task.user == "bob"
 
 
 def test_heavy_tasks_go_to_fast_nodes(queue):
