@@ -102,17 +102,25 @@ class JobShares:
         for job in state.jobs.values():
             jobs[job.user].append(job)
         claims, eligible, busy = [], dict[str, frozenset[str]](), self.count_slots()
+        tasks = Counter(lease.node for lease in state.leases.values())
+        full = {
+            node.name
+            for node in offered
+            if node.info.batch and 0 < (node.info.batch.max_tasks or 0) <= tasks[node.name]
+        }
         for user, own in jobs.items():
             eligible |= _find_eligible(own, offered)
+            held = {node: granted[0] for node, granted in self.grants.get(user, {}).items() if node in slots}
+            # The allocator does not know the nodes' task caps. Waiting jobs also ask for the slots that a cap blocks.
+            blocked = sum(max(0, held[node] - busy.get(user, Counter())[node]) for node in full.intersection(held))
             wanted = [
                 (
                     job.spec,
-                    job.counts.pending + running[job.id],
+                    job.counts.pending + running[job.id] + (blocked // job.spec.slots if job.counts.pending else 0),
                     eligible[job.id].difference(self.exclusions.get(job.id, ())),
                 )
                 for job in own
             ]
-            held = {node: granted[0] for node, granted in self.grants.get(user, {}).items() if node in slots}
             demand = placement.build_demand(wanted, slots)
             claim_id, options = get_batch_claim_id(user), ClusterOptions()
             claims.append(

@@ -18,7 +18,7 @@ def queue(tmp_path):
 
 
 def make_node(name):
-    return Node(NodeInfo(name, batch=BatchSupport(("shell",))))
+    return Node(NodeInfo(name, batch=BatchSupport(("shell",), 1 if name == "capped" else None)))
 
 
 def run_round(shares, **scores):
@@ -56,3 +56,14 @@ def test_job_fails_if_rejected_again_without_progress(queue, monkeypatch):
     succeed()
     assert not reject()
     assert reject() == "No node could run the job. On desk: The inputs are too large"
+
+
+def test_tasks_beyond_cap_get_other_nodes(queue):
+    job, shares = submit(queue, "ada", [1, 1]), JobShares(queue, lambda: None)
+    for node in ("capped", "other"):
+        run_round(shares, capped=2.0, other=1.0)
+        assert node in shares.grants["ada"]
+        with queue.transaction() as transaction:
+            transaction.claim(job, node)
+    run_round(shares, capped=2.0, other=1.0)
+    assert shares.grants["ada"].keys() == {"capped", "other"}
