@@ -60,6 +60,11 @@ class Allocation:
         self._preemption: asyncio.Task[None] | None = None
 
     @property
+    def workload(self) -> str:
+        """The ID of the cluster."""
+        return self.cluster
+
+    @property
     def occupied_slots(self) -> int:
         """See `WorkerSupervisor.occupied_slots`."""
         return self.supervisor.occupied_slots

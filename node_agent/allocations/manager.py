@@ -101,7 +101,7 @@ class AllocationManager:
         self._at_quota: tuple[str, ...] = ()
         self._blocking_since: dict[str, float] = {}
         self._preemptions: dict[str, int] = {}
-        """By cluster. A count outlives its allocation, which can end while the cluster waits for its turn."""
+        """By cluster or job. A count outlives its allocation, which can end while the cluster waits for its turn."""
         self._reported: tuple[AllocationStatus, ...] = ()
         self._last_heartbeat = float("-inf")
         self._heartbeat: asyncio.TimerHandle | None = None
@@ -192,9 +192,9 @@ class AllocationManager:
         blockers = select_blockers(capacity, claims, retiring) if self._resources.enabled.is_set() else []
         self._blocking_since = {key: self._blocking_since.get(key, now) for key in blockers}
         for key, since in self._blocking_since.items():
-            cluster = allocations[key].cluster
-            if now - since >= get_grace_period(self._grace_period, self._preemptions.get(cluster, 0)):
-                self._preemptions[cluster] = self._preemptions.pop(cluster, 0) + 1
+            workload = allocations[key].workload
+            if now - since >= get_grace_period(self._grace_period, self._preemptions.get(workload, 0)):
+                self._preemptions[workload] = self._preemptions.pop(workload, 0) + 1
                 if len(self._preemptions) > MAX_PREEMPTED_CLUSTERS:
                     del self._preemptions[next(iter(self._preemptions))]
                 allocations[key].preempt()

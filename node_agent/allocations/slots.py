@@ -18,6 +18,10 @@ class SlotHolder(Protocol):
     preempting: bool
 
     @property
+    def workload(self) -> str:
+        """The ID of the cluster or the job that a preemption would interrupt."""
+
+    @property
     def occupied_slots(self) -> int:
         """See `SlotClaim.occupied`."""
 

@@ -58,6 +58,11 @@ class BatchAllocation:
         """By lease, oldest first."""
 
     @property
+    def workload(self) -> str:
+        """The job of the newest task. A user's next job starts with the shortest grace period again."""
+        return next((attempt.task.job for attempt in reversed(self.attempts.values())), self.cluster)
+
+    @property
     def busy_slots(self) -> int:
         """The slots of the running tasks."""
         return sum(attempt.task.slots for attempt in self.attempts.values())
