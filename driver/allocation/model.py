@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from computemesh.models.clusters import ClusterOptions, Demand
+from computemesh.protocol.batch import BATCH_CLUSTER_PREFIX
 
 Resources = tuple[int, int, int]
 """Slots, bytes of memory, and millionths of a GPU."""
@@ -13,7 +14,7 @@ Resources = tuple[int, int, int]
 
 def get_batch_claim_id(user: str) -> str:
     """Return the ID under which the allocator treats all batch jobs of a user like one cluster."""
-    return f"batch:{user}"
+    return BATCH_CLUSTER_PREFIX + user
 
 
 @dataclass(frozen=True, slots=True)

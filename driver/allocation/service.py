@@ -15,7 +15,7 @@ from typing import Any, Protocol
 
 from computemesh import config
 from computemesh.driver.allocation.allocator import Assignment, ClusterClaim, NodeOffer, allocate
-from computemesh.driver.allocation.model import Resources
+from computemesh.driver.allocation.model import Resources, get_batch_claim_id
 from computemesh.driver.allocation.quotas import get_quotas
 from computemesh.driver.clusters.cluster import Allocation, Cluster, NodeFailure
 from computemesh.driver.clusters.service import ClusterService
@@ -403,11 +403,15 @@ class AllocationService:
         for node in self._sent.keys() - self._events.state.nodes.keys():
             del self._sent[node]
         limited = {cluster.id for cluster in self._clusters.list() if cluster.user in self._at_quota}
+        batch_slots = self._batch.count_slots() if self._at_quota else {}
         for node, previous in self._sent.items():
             known = (*(previous.slots if previous else ()), *self._nodes.registry.runtime(node).allocations)
             stopped = tuple(sorted({name for name in known if self._clusters.find(name) is None}))
             granted = slots.get(node, {})
             at_quota = tuple(name for name in granted if name in limited)
+            at_quota += tuple(
+                get_batch_claim_id(user) for user in sorted(self._at_quota) if node in batch_slots.get(user, ())
+            )
             batch = {user: grants[node][0] for user, grants in self._batch.grants.items() if node in grants}
             message = SetAllocations(
                 slots=granted, grace_period=self._grace_period, stopped=stopped, at_quota=at_quota, batch_slots=batch

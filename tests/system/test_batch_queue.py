@@ -295,6 +295,21 @@ def test_notebook_preempts_batch(tmp_path: Path) -> None:
 
 
 @pytest.mark.e2e
+def test_notebook_preempts_own_batch_at_quota(tmp_path: Path) -> None:
+    with new_cluster(tmp_path) as cluster:
+        cluster.start_driver(DASK_COMPUTEMESH__CLUSTERS__GRACE_PERIOD="1 s")
+        cluster.start_node("desk", "--threads", "4")
+        identity = cluster.login("ada")
+        cluster.api.post("/v1/quotas/ada", {"max_slots": 2})
+        job, directory = start_blocked(cluster, ada := User(identity), 2, retries=0)
+        ada.wait_for_counts(job, running=2)
+        with cluster.dask_client(identity, wait=False) as client:
+            assert client.submit(pow, 2, 5).result(timeout=60) == 32
+        (directory / "all").touch()
+        assert ada.results(job) == [0, 1]
+
+
+@pytest.mark.e2e
 def test_quota_and_revocation(cluster: MeshHarness) -> None:
     cluster.start_node("desk", "--threads", "3")
     ada = User(cluster.login("ada"))
