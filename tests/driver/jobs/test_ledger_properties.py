@@ -267,3 +267,21 @@ def test_ledger_balances(examples):
         max_examples=examples, stateful_step_count=50, deadline=None, suppress_health_check=list(HealthCheck)
     )
     run_state_machine_as_test(QueueMachine, settings=options)
+
+
+@pytest.mark.parametrize("outcome", Outcome)
+def test_outcome_of_last_attempt(outcome):
+    """Few random sequences reach each of these cases."""
+    machine = QueueMachine()
+    try:
+        machine.configure(CreditSettings(True))
+        machine.grant("ada", 10)
+        machine.submit("ada", 1, "", 0, None)
+        (((job, _), task),) = machine.tasks.items()
+        with machine.queue.transaction() as transaction:
+            task.lease = ("rack", transaction.claim(job, "rack").lease)
+        machine.record(*task.lease, outcome, machine.finish(*task.lease, outcome))
+        machine.ledger_balances()
+        machine.tasks_match()
+    finally:
+        machine.teardown()
