@@ -57,6 +57,8 @@ class ClaimRound:
         self._node_used: defaultdict[str, list[int]] = defaultdict(lambda: [0, 0, 0])
         self._node_tasks: Counter[str] = Counter()
         self._user_slots: Counter[str] = Counter()
+        self._loads: dict[str, dict[str, placement.NodeLoad]] = {}
+        """By job and node, for the jobs with mixed costs that this round has considered."""
         self._jobs: defaultdict[str, list[str]] = defaultdict(list)
         for lease in self._state.leases.values():
             self._count(lease)
@@ -86,6 +88,9 @@ class ClaimRound:
             self._used[job.user, lease.node][resource] += amount
             self._node_used[lease.node][resource] += amount
         self._node_tasks[lease.node] += 1
+        if job.id in self._loads:
+            self._loads[job.id][lease.node].running += 1
+            self._loads[job.id][lease.node].remaining_cost += lease.cost
         # Tasks on a suspended or offline node must not keep the user's other tasks waiting.
         self._user_slots[job.user] += job.spec.slots if lease.node in self._limits.nodes else 0
 
@@ -120,22 +125,25 @@ class ClaimRound:
     def _get_max_cost(self, job: ActiveJob, node: str) -> float:
         if not job.mixed_costs:
             return math.inf
-        nodes, grants, eligible = self._limits.nodes, self._limits.grants[job.user], self._limits.eligible[job.id]
-        speeds = [
-            get_speed(nodes[name])
-            for name, granted in grants.items()
+        if job.id not in self._loads:
+            self._loads[job.id] = self._measure_loads(job)
+        loads, pending = self._loads[job.id], (*self._transaction.get_cost_range(job.id), job.pending_cost)
+        return placement.select_max_cost(loads[node].speed, pending, loads.values())
+
+    def _measure_loads(self, job: ActiveJob) -> dict[str, placement.NodeLoad]:
+        nodes, eligible = self._limits.nodes, self._limits.eligible[job.id]
+        loads = {
+            name: placement.NodeLoad(get_speed(nodes[name]), _count_task_slots(job, granted, nodes[name]))
+            for name, granted in self._limits.grants[job.user].items()
             if name in eligible and name in nodes
-            for _ in range(_count_task_slots(job, granted, nodes[name]))
-        ]
-        running = []
+        }
         for lease in self._state.leases.values():
-            if lease.job == job.id and lease.node in nodes:
-                speed = get_speed(nodes[lease.node])
-                remaining = placement.estimate_remaining_cost(job, lease.cost, speed, self._now - lease.started_at)
-                if remaining is not None:
-                    running.append((speed, remaining))
-        lowest, highest = self._transaction.get_cost_range(job.id)
-        return placement.select_max_cost(get_speed(nodes[node]), (lowest, highest, job.pending_cost), running, speeds)
+            if lease.job == job.id and (load := loads.get(lease.node)) is not None:
+                seconds = self._now - lease.started_at
+                if (remaining := placement.estimate_remaining_cost(job, lease.cost, load.speed, seconds)) is not None:
+                    load.running += 1
+                    load.remaining_cost += remaining
+        return loads
 
 
 def _count_task_slots(job: ActiveJob, granted: Resources, info: NodeInfo) -> int:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Hashable, Iterable, Mapping, Sequence
-from dataclasses import replace
+from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
 
 import msgspec
 
@@ -138,12 +138,19 @@ def estimate_remaining_cost(job: ActiveJob, cost: float, speed: float, seconds: 
     return max(0.0, cost - done) if done < 2 * cost else None
 
 
-def select_max_cost(
-    speed: float,
-    pending: tuple[float, float, float],
-    running: Sequence[tuple[float, float]],
-    speeds: Sequence[float],
-) -> float:
+@dataclass(slots=True)
+class NodeLoad:
+    """A node's part in one job."""
+
+    speed: float
+    slots: int = 0
+    """The number of the job's tasks that the node can run at once."""
+    running: int = 0
+    remaining_cost: float = 0.0
+    """Of the running tasks together."""
+
+
+def select_max_cost(speed: float, pending: tuple[float, float, float], nodes: Collection[NodeLoad]) -> float:
     """Return the highest cost that a free slot should take, or 0 if faster slots would finish every task sooner.
 
     This is the longest-processing-time rule for machines of different speeds (Gonzalez, Ibarra and Sahni, "Bounds for
@@ -156,27 +163,25 @@ def select_max_cost(
         The speed of the free slot.
     pending
         The lowest, the highest and the total cost of the pending tasks.
-    running
-        The speed and the remaining cost of each running task.
-    speeds
-        The speeds of all slots that the job can use, including the free slot.
+    nodes
+        All nodes that the job can use, including that of the free slot.
 
     Examples
     --------
-    >>> select_max_cost(1, pending=(1, 40, 90), running=[], speeds=[1, 8])
+    >>> select_max_cost(1, (1, 40, 90), [NodeLoad(speed=1, slots=1), NodeLoad(speed=8, slots=1)])
     10.0
-    >>> select_max_cost(1, pending=(40, 40, 40), running=[(8, 10)], speeds=[1, 8])
-    0.0
     """
     lowest, highest, total = pending
-    fastest = max(speeds)
+    fastest = max(node.speed for node in nodes if node.slots)
     if fastest <= speed * SPEED_TOLERANCE:
         return math.inf
-    makespan = max((total + sum(cost for _, cost in running)) / sum(speeds), highest / fastest)
+    remaining = total + sum(node.remaining_cost for node in nodes)
+    makespan = max(remaining / sum(node.speed * node.slots for node in nodes), highest / fastest)
     if (limit := speed * min(makespan, MAX_SLOWDOWN * highest / fastest)) >= lowest:
         return limit
-    if faster := [(other, cost) for other, cost in running if other > speed * SPEED_TOLERANCE]:
-        backlog = (total - lowest + sum(cost for _, cost in faster)) / sum(other for other, _ in faster)
-        if backlog + lowest / max(faster)[0] < lowest / speed:
+    if faster := [node for node in nodes if node.running and node.speed > speed * SPEED_TOLERANCE]:
+        backlog = total - lowest + sum(node.remaining_cost for node in faster)
+        delay = backlog / sum(node.speed * node.running for node in faster)
+        if delay + lowest / max(node.speed for node in faster) < lowest / speed:
             return 0.0
     return lowest

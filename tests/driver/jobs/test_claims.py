@@ -94,6 +94,11 @@ def test_heavy_tasks_go_to_fast_nodes(queue):
     assert [(node, task.index) for node, task in claims] == [("fast", 2), ("slow", 0)]
 
 
+def test_slow_node_leaves_last_task_to_fast_one(queue):
+    submit(queue, "ada", [40, 30])
+    assert [node for node, _ in claim(queue, [make_info("slow", 1), make_info("fast", 8)])] == ["fast"]
+
+
 def test_equal_costs_use_every_node(queue):
     submit(queue, "ada", [5, 5])
     assert len(claim(queue, [make_info("slow", 1), make_info("fast", 8)])) == 2
