@@ -105,8 +105,8 @@ def translate_connection_error(error: OSError, host: str, port: int) -> DriverEr
         )
     if isinstance(error, ssl.SSLEOFError | ConnectionResetError):
         return DriverUnreachableError(
-            f"The driver at {address} cannot be reached: it closed the connection. Check the port, and that "
-            "computemesh.driver.allowed-networks on the driver is empty or includes this machine."
+            f"The driver at {address} cannot be reached: it closed the connection. It may be restarting. If this "
+            "persists, check the port, and computemesh.driver.allowed-networks on the driver."
         )
     if isinstance(error, ssl.SSLError):
         if "ALERT" in str(error.reason or error).upper():  # A TLS alert means that the peer aborted the handshake.
@@ -144,6 +144,8 @@ def _request(connection: http.client.HTTPSConnection, method: str, path: str, bo
         connection.request(method, _quote_path(path), data, {"content-type": "application/json"})
         response = connection.getresponse()
         text = response.read()
+    except (http.client.RemoteDisconnected, http.client.IncompleteRead):
+        raise DriverUnreachableError(f"The driver at {host}:{port} closed the connection. Try again.") from None
     except http.client.HTTPException as error:
         raise DriverUnreachableError(f"The server at {host}:{port} is not a driver: {error!r}") from None
     except OSError as error:

@@ -78,7 +78,7 @@ class Dispatcher:
         self._inbox = _Inbox()
         self._log_sizes: Counter[str] = Counter()
         self._leases = queue.state.leases
-        """The leases that agents know of."""
+        """The leases as of the last commit, to detect the new and the ended ones."""
         # After a restart of the driver, agents need time to reconnect.
         self._deadlines = dict.fromkeys(self._leases, time.monotonic() + 2 * self._lease_timeout)
         self._finished = asyncio.Event()
@@ -149,7 +149,7 @@ class Dispatcher:
             self._offers[node] = message.slots
         elif (job := self.find_job(node, message.lease)) is None:
             self._send(node, EndLeases(leases=(message.lease,)))
-        else:
+        elif (pending := self._inbox.reports.get(message.lease)) is None or pending.outcome is Outcome.INTERRUPTED:
             log = message.log[: MAX_ATTEMPT_LOG_SIZE - self._log_sizes[message.lease]]
             self._log_sizes[message.lease] += len(log)
             self._inbox.logs[message.lease] += log

@@ -75,6 +75,8 @@ def explain_unsatisfiable(spec: JobSpec, user: str, nodes: Sequence[Node], rule_
 
     The members of the pools in `rule_pools` can change with the time of day. Charge and throughput vary too.
     """
+    if nodes and (unknown := set(spec.requirement.nodes).difference(node.name for node in nodes)):
+        return f"No node is named {min(unknown)!r:.100}. Run `mesh nodes` to list nodes."
     requirement = replace(spec.requirement, battery=0.0, network=0)
     if requirement.pool in rule_pools:
         nodes = [replace(node, info=replace(node.info, pools=(requirement.pool,))) for node in nodes]

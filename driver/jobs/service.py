@@ -38,6 +38,7 @@ from computemesh.models.batch import (
 from computemesh.models.credits import CreditAccount, CreditSettings, CreditSummary
 from computemesh.security.certificates import Peer, Role
 from computemesh.storage.content import MIN_CHARGED_SIZE
+from computemesh.utils.formatting import format_count
 
 T = TypeVar("T")
 
@@ -104,7 +105,7 @@ class JobService:
                 return Submission(None, missing=missing)
             await self._check_sizes(user, request)
             job = await self.dispatcher.update(lambda transaction: transaction.submit(user, request, costs))
-        self._record("job-submitted", f"{user} submitted {job} with {len(costs)} tasks", job, user)
+        self._record("job-submitted", f"{user} submitted {job} with {format_count(len(costs), 'task')}", job, user)
         return Submission(await self._describe(user, job), created=True)
 
     async def list_jobs(self, user: str | None, count: int, explained: int = 0) -> list[JobInfo]:
@@ -143,7 +144,9 @@ class JobService:
             raise RequestRejectedError(f"The driver no longer has the packages of {job.id}. Submit it again.", 410)
         self.dispatcher.shares.clear_exclusions(job.id)
         if count := await self.dispatcher.update(lambda transaction: transaction.retry(job.id)):
-            self._record("job-retried", f"{job.user} retried {count} tasks of {job.id}", job.id, job.user)
+            self._record(
+                "job-retried", f"{job.user} retried {format_count(count, 'task')} of {job.id}", job.id, job.user
+            )
         return count
 
     async def remove(self, job: JobInfo) -> None:

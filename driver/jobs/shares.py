@@ -171,10 +171,11 @@ class JobShares:
         if all(reasons.values()):
             return f"No node can run the job now: {placement.summarize_reasons(reasons)}."
         for other in self._queue.state.jobs.values():
-            if other.user == job.user and other.number < job.number and other.counts.running:
+            competes = not self.eligible.get(job.id, frozenset()).isdisjoint(self.eligible.get(other.id, ()))
+            if other.user == job.user and other.number < job.number and other.counts.running and competes:
                 return f"Your older job {other.id} runs first."
         if self.max_slots.get(job.user, job.spec.slots) < job.spec.slots:
-            return "Your clusters occupy your quota. See `mesh quota`."
+            return "Your quota has too few free slots for a task. See `mesh quota` and `mesh clusters list`."
         return "" if is_new else "The job is waiting for free slots."
 
 

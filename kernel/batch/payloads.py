@@ -51,6 +51,8 @@ def parse_payloads(data: bytes, source: str) -> list[bytes]:
             get_cost(index, payload)
         except InvalidJobError as error:
             fail(start, str(error))
+        except json.JSONDecodeError as error:
+            fail(start, f"Payload {index} is not valid JSON ({error.msg}). Correct it.")
         except (ValueError, msgspec.DecodeError, RecursionError) as error:
             fail(start, f"Payload {index} is not valid JSON ({error}). Correct it.")
         payloads.append(payload)

@@ -191,8 +191,8 @@ class Attempt:
         self._tail = (self._tail + text[-QUOTED_SIZE:])[-QUOTED_SIZE:]
 
     def _report_progress(self, text: str) -> None:
-        if not self._log_size:  # The first message shows that a build is the reason for the delay.
-            self._log_size = len(notice := f"[Building the environment: {text:.200}]\n".encode(errors="replace"))
+        if not self._log_size:  # The first message shows that a build or a pull is the reason for the delay.
+            self._log_size = len(notice := f"[Preparing the node: {text:.200}]\n".encode(errors="replace"))
             self._unsent += notice
             self._send_output()
 
@@ -235,7 +235,7 @@ def _check_size(result: str) -> str:
 
 
 def describe_exit(code: int) -> str:
-    """Return a phrase for an exit code, or for the negated number of a signal."""
+    """Describe an exit code, or the negated number of a signal, such as ``exited with code 1``."""
     if code >= 0:
         return f"exited with code {code}"
     return f"was killed by {signal.Signals(-code).name if -code in set(signal.Signals) else f'signal {-code}'}"

@@ -145,7 +145,7 @@ class BatchManager:
         for user, allocation in self.allocations.items():
             if not self._is_allowed(user):
                 allocation.granted = 0
-                self.interrupt(allocation.attempts, "The node's owner has excluded you.")
+                self.interrupt(allocation.attempts, "The node's policy no longer allows your tasks.")
 
     def update_claim(self, accepting: bool) -> None:
         """Ask the driver to fill the usable slots, or none of them unless `accepting`."""

@@ -157,6 +157,8 @@ def test_unsatisfiable_reasons():
     spec = JobSpec(ExecutorKind.SHELL, "true", requirement=Requirement(pool="night", network=10**6))
     assert not placement.explain_unsatisfiable(spec, "ada", nodes, rule_pools={"night"})
     assert not placement.explain_unsatisfiable(spec, "ada", [], rule_pools=())
+    misspelled = JobSpec(ExecutorKind.SHELL, "true", requirement=Requirement(nodes=("desk", "rakc")))
+    assert "No node is named 'rakc'" in placement.explain_unsatisfiable(misspelled, "ada", nodes, rule_pools=())
     message = placement.explain_unsatisfiable(spec, "ada", [*nodes, Node(NodeInfo("old"))], rule_pools=())
     assert "desk is not in pool 'night', rack only accepts tasks from user bob, old does not support shell" in message
 
