@@ -270,6 +270,7 @@ def show_node(node: Mapping[str, Any]) -> None:
         "reason": node["harvest_reason"] or "-",
         "accepts": _format_allowlist(node["task_allowlist"]),
         "workers": "\n".join(map(_format_allocation, node["allocations"])) or "none",
+        "batch jobs": _format_batch_support(info.get("batch")),
         "batch tasks": "\n".join(map(_format_batch_task, node.get("batch_tasks", ()))) or "none",
         "machine": f"{info['hostname']}, {info['system'] or info['os']}, {info['architecture']}, "
         f"Python {info['python']}" + (f", in a container ({info['container']})" if info["container"] else ""),
@@ -297,6 +298,17 @@ def show_node(node: Mapping[str, Any]) -> None:
     console.print(table)
     for event in node["events"]:
         console.print(format_event(event), highlight=False, markup=False)
+
+
+def _format_batch_support(support: Mapping[str, Any] | None) -> str:
+    if support is None:
+        return "not supported"
+    parts = [", ".join(support["executors"]), f"images: {', '.join(support['images']) or 'none'}"]
+    if support["max_tasks"] is not None:
+        parts.append(f"at most {support['max_tasks']} at once")
+    if support["timeout"] is not None:
+        parts.append(f"timeout {support['timeout']:g} s")
+    return escape_control_characters("; ".join(parts))
 
 
 def _format_allowlist(allowlist: Mapping[str, Any]) -> str:

@@ -28,6 +28,9 @@ from computemesh.utils.formatting import escape_control_characters, format_names
 if TYPE_CHECKING:
     from computemesh.environments.capture import CapturedEnvironment
 
+PLACEMENT_FIELDS = {"gpu": "--gpu", "gpu_memory_mb": "--vram", "cpu_cores": "--cpu"}
+"""The payload fields with which gpumesh selects nodes, and the options that replace them."""
+
 
 def build_tasks(
     files: InputFiles, payloads: Sequence[bytes], patterns: Iterable[str] = (), shared: Iterable[JobFile] = ()
@@ -110,6 +113,9 @@ def submit_job(
     if files.skipped:
         names = format_names(sorted(files.skipped))
         _report(f"Skipped hidden files and links: {names}. To include a file, name it explicitly.")
+    if not request.spec.requirement and (field := find_placement_field(request.tasks)):
+        option = PLACEMENT_FIELDS[field]
+        _report(f"The payload field {field!r} does not select nodes. If tasks need that, cancel and pass {option}.")
     spec, captured = None, None
     if isinstance(environment, EnvironmentSpec):
         spec = environment
@@ -125,6 +131,16 @@ def submit_job(
     if spec is not None:
         request = msgspec.structs.replace(request, spec=add_environment(request.spec, spec))
     return client.submit(request, lambda missing: _upload(client, request, files, captured, missing))
+
+
+def find_placement_field(tasks: Iterable[TaskSpec]) -> str:
+    """Return the first of `PLACEMENT_FIELDS` that a payload has, or an empty string."""
+    for task in tasks:
+        if b'"gpu' in (payload := bytes(task.payload)) or b'"cpu_cores"' in payload:
+            fields = msgspec.json.decode(payload, type=dict[str, msgspec.Raw])
+            if found := next((name for name in PLACEMENT_FIELDS if name in fields), ""):
+                return found
+    return ""
 
 
 def add_environment(spec: JobSpec, environment: EnvironmentSpec) -> JobSpec:

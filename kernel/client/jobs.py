@@ -433,7 +433,9 @@ def job(id: str | int) -> Job | BatchJob:  # noqa: A002
         info = _find_newest(queue, name)
     except DriverError as error:
         is_missing = isinstance(error, RequestRejectedError) and error.status < 500
-        if JOB_ID.fullmatch(name):
+        # The driver also knows the SDK jobs, so a misspelled name need not start a cluster.
+        is_unknown = isinstance(error, RequestRejectedError) and error.status == 404 and connection is None
+        if is_unknown or JOB_ID.fullmatch(name):
             raise (JobNotFoundError(str(error)) if is_missing else error) from None
         try:
             return _find_cluster_job(id)

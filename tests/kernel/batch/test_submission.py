@@ -17,7 +17,7 @@ from computemesh.kernel.batch.handle import BatchJob
 from computemesh.kernel.batch.inputs import InputFiles
 from computemesh.kernel.batch.payloads import parse_payloads
 from computemesh.kernel.batch.results import LogFormatter, to_table
-from computemesh.kernel.batch.submission import add_environment, build_tasks
+from computemesh.kernel.batch.submission import add_environment, build_tasks, find_placement_field
 from computemesh.models.batch import ExecutorKind, JobFile, JobInfo, JobSpec, LogEntry, TaskCounts, TaskInfo, TaskState
 from computemesh.models.environment import EnvironmentSpec, Package
 from computemesh.models.requirements import REQUIREMENT_FIELDS, Requirement
@@ -169,6 +169,11 @@ def test_download_stays_in_directory(path):
     job = open_failed_job(TaskInfo(0, TaskState.FAILED, "{}", outputs=(JobFile(path, "0" * 64, 0),)))
     with pytest.raises((InvalidJobError, ConfigurationError), match="Invalid path|contains a link"):
         job.download_files("out")
+
+
+def test_placement_fields_are_detected():
+    tasks = build_tasks(InputFiles(), [b'{"device": "gpu", "a": {"gpu": 1}}', b'{"gpu_memory_mb": 8000}'])[1]
+    assert (find_placement_field(tasks[:1]), find_placement_field(tasks)) == ("", "gpu_memory_mb")
 
 
 def test_required_packages_refer_to_environment():
