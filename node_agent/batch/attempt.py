@@ -105,12 +105,14 @@ class Attempt:
         self.image = spec.image
         environment = await job.prepare(spec, self._report_progress)
         files = (*spec.inputs, *self.task.inputs)
-        with job.inputs.hold(files):
+        async with job.inputs.hold(files):
             await job.services.resources.enabled.wait()
             async with job.use_runner(spec, environment) as runner:
                 inputs = await job.inputs.fetch(files)  # A new runner starts in the meantime.
                 await runner.wait_until_ready()
                 exited = await self._execute(runner, spec, self._build_request(runner, spec, environment, inputs))
+                if exited.disk_full:
+                    raise OSError(f"The node's disk is full: {exited.error:.500}")
                 if exited.error:
                     raise TaskFailedError(f"The command did not start: {exited.error:.500}")
                 # The outputs of a failed attempt can explain the failure.

@@ -12,8 +12,8 @@ import sys
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import ExitStack, asynccontextmanager
 from pathlib import Path
 from typing import BinaryIO, TypeVar
 
@@ -33,6 +33,7 @@ T = TypeVar("T")
 
 RETRY_DELAY = 2.0
 """Seconds between requests to an unreachable driver. The end of the lease ends them."""
+ROOM_POLL_INTERVAL = 0.5
 MAX_UNUSED_SIZE = 10**9
 """Bytes of a job's inputs that are kept although no running task needs them."""
 
@@ -126,11 +127,13 @@ class DriverTransfers:
 class InputCache:
     """The input files of one job, in the work directory of `sandbox`. Tasks can only read them.
 
-    `get_room` returns the bytes that the inputs of all jobs may still use.
+    `get_caches` returns the caches of all jobs, which share the sandbox's disk limit.
     """
 
-    def __init__(self, job: str, sandbox: Sandbox, transfers: DriverTransfers, get_room: Callable[[], int]) -> None:
-        self._job, self.sandbox, self._transfers, self._get_room = job, sandbox, transfers, get_room
+    def __init__(
+        self, job: str, sandbox: Sandbox, transfers: DriverTransfers, get_caches: Callable[[], list[InputCache]]
+    ) -> None:
+        self._job, self.sandbox, self._transfers, self._get_caches = job, sandbox, transfers, get_caches
         self._downloads: dict[str, asyncio.Task[None]] = {}
         self._sizes: dict[str, int] = {}
         self._users: Counter[str] = Counter()
@@ -148,39 +151,60 @@ class InputCache:
             os.chown(self.sandbox.work, -1, self.sandbox.user)
             self.sandbox.work.chmod(0o750)
 
-    @contextmanager
-    def hold(self, files: Sequence[JobFile]) -> Iterator[None]:
-        """Keep `files` in the cache during the block."""
-        digests = [file.sha256 for file in files]
-        self._users.update(digests)
+    @asynccontextmanager
+    async def hold(self, files: Sequence[JobFile]) -> AsyncIterator[None]:
+        """Wait until other tasks leave room for `files`, start to download them, and keep them during the block.
+
+        Raises
+        ------
+        OSError
+            If the files alone exceed the node's disk limit.
+        """
+        sizes, limit = {file.sha256: file.size for file in files}, self.sandbox.limits.disk
+        if (total := sum(sizes.values())) > limit:
+            raise OSError(f"The inputs need {format_size(total)}, but the node's disk limit is {format_size(limit)}")
+        # A waiting task holds no files, so tasks cannot wait for each other.
+        while not self._make_room(sizes):  # noqa: ASYNC110 - any job can free room
+            await asyncio.sleep(ROOM_POLL_INTERVAL)
+        for digest in sizes.keys() - self._downloads.keys():
+            self._sizes[digest], self._downloads[digest] = sizes[digest], asyncio.create_task(self._download(digest))
+        self._users.update(sizes.keys())
         try:
             yield
         finally:
-            self._users.subtract(digests)
+            self._users.subtract(sizes.keys())
 
     async def fetch(self, files: Sequence[JobFile]) -> dict[str, str]:
-        """Download the missing files inside `hold`, and return the source of each path."""
-        if missing := {file.sha256: file.size for file in files if file.sha256 not in self._downloads}:
-            self._make_room(sum(missing.values()))
-            self._sizes |= missing
-            self._downloads |= {digest: asyncio.create_task(self._download(digest)) for digest in missing}
+        """Wait for the downloads inside `hold`, and return the source of each path."""
         for download in [self._downloads[file.sha256] for file in files]:
             await asyncio.shield(download)  # Other tasks may wait for the same file.
         return {file.path: str(self.sandbox.work / file.sha256) for file in files}
+
+    def remove_unused(self, keep: Collection[str] = (), above: int = 0) -> None:
+        """Delete the files that no task holds, except `keep`, if they have more than `above` bytes."""
+        unused = [digest for digest in self._sizes if not self._users[digest] and digest not in keep]
+        if sum(self._sizes[digest] for digest in unused) > above:
+            self._remove(unused)
 
     def close(self) -> None:
         """Stop the downloads."""
         for download in self._downloads.values():
             download.cancel()
 
-    def _make_room(self, size: int) -> None:
-        unused = [digest for digest in self._sizes if not self._users[digest]]
-        if size > self._get_room() or sum(self._sizes[digest] for digest in unused) > MAX_UNUSED_SIZE:
-            for digest in unused:
-                self._downloads[digest].cancel()
-                self._remove(digest)
-        if size > (room := self._get_room()):
-            raise OSError(f"The inputs need {format_size(size)}, but the node's disk limit leaves {format_size(room)}")
+    def _make_room(self, sizes: Mapping[str, int]) -> bool:
+        self._remove([digest for digest in sizes if self._has_failed(digest) and not self._users[digest]])
+        if not (needed := sum(size for digest, size in sizes.items() if digest not in self._sizes)):
+            return True
+        self.remove_unused(sizes, MAX_UNUSED_SIZE)
+        caches, limit = self._get_caches(), self.sandbox.limits.disk - needed
+        if sum(cache.size for cache in caches) > limit:
+            for cache in caches:
+                cache.remove_unused(sizes if cache is self else ())
+        return sum(cache.size for cache in caches) <= limit
+
+    def _has_failed(self, digest: str) -> bool:
+        download = self._downloads.get(digest)
+        return download is not None and download.done() and (download.cancelled() or bool(download.exception()))
 
     async def _download(self, digest: str) -> None:
         # The thread of a cancelled download can still write to its file.
@@ -190,15 +214,14 @@ class InputCache:
                 await self._transfers.download(self._job, digest, partial)
             partial.chmod(0o555)
             partial.replace(self.sandbox.work / digest)
-        except Exception:
-            self._remove(digest)
-            raise
         finally:
             partial.unlink(missing_ok=True)
 
-    def _remove(self, digest: str) -> None:
-        del self._downloads[digest], self._sizes[digest]
-        (self.sandbox.work / digest).unlink(missing_ok=True)
+    def _remove(self, digests: Iterable[str]) -> None:
+        for digest in digests:
+            self._downloads.pop(digest).cancel()
+            del self._sizes[digest]
+            (self.sandbox.work / digest).unlink(missing_ok=True)
 
 
 def open_untrusted(root: Path, path: str, owner: int | None) -> BinaryIO:

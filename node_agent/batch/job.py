@@ -46,11 +46,11 @@ class JobEnvironment:
 
 
 class LocalJob:
-    """A job that has tasks on this node. `get_room` returns the bytes that input files may still use."""
+    """A job that has tasks on this node. `get_caches` returns the input caches of all such jobs."""
 
-    def __init__(self, job: str, user: str, services: NodeServices, get_room: Callable[[], int]) -> None:
+    def __init__(self, job: str, user: str, services: NodeServices, get_caches: Callable[[], list[InputCache]]) -> None:
         self.id, self.user, self.services = job, user, services
-        self.inputs = InputCache(job, services.sandboxes.create(user), services.transfers, get_room)
+        self.inputs = InputCache(job, services.sandboxes.create(user), services.transfers, get_caches)
         self.spec = asyncio.create_task(services.transfers.fetch_spec(job))
         self._environment: asyncio.Task[JobEnvironment] | None = None
         self._runners: set[RunnerSupervisor] = set()

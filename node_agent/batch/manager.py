@@ -14,6 +14,7 @@ from computemesh.models.batch import JobSpec
 from computemesh.models.node import ALLOW_ALL_TASKS, BatchSupport, NodeInfo, TaskAllowlist
 from computemesh.node_agent.batch.attempt import Attempt
 from computemesh.node_agent.batch.executors import EXECUTORS
+from computemesh.node_agent.batch.files import InputCache
 from computemesh.node_agent.batch.job import LocalJob, NodeServices
 from computemesh.node_agent.batch.podman import explain_missing_programs
 from computemesh.placement.filters import allowlist_violation, container_violation
@@ -227,7 +228,7 @@ class BatchManager:
             for other in self._jobs.values():
                 other.retire_idle_runners()
             try:
-                self._jobs[task.job] = LocalJob(task.job, task.user, self._services, self._get_input_room)
+                self._jobs[task.job] = LocalJob(task.job, task.user, self._services, self._list_input_caches)
             except OSError as error:
                 self._report(TaskFinished(lease=task.lease, outcome=Outcome.REJECTED, error=str(error).encode()))
                 return
@@ -265,10 +266,8 @@ class BatchManager:
         task.add_done_callback(self._background.discard)
         return task
 
-    def _get_input_room(self) -> int:
-        return max(
-            0, self._services.resources.sandbox.limits.disk - sum(job.inputs.size for job in self._jobs.values())
-        )
+    def _list_input_caches(self) -> list[InputCache]:
+        return [job.inputs for job in self._jobs.values()]
 
 
 def describe_support(policy: Policy) -> BatchSupport:

@@ -63,6 +63,8 @@ class Exited(Message, frozen=True, kw_only=True, tag="exited"):
     """The patterns that match no file."""
     error: str = ""
     """Why the command could not be started."""
+    disk_full: bool = False
+    """Whether `error` is a lack of disk space, which is not the task's fault."""
 
 
 RunnerToAgent = Ready | Output | Exited

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import codecs
 import ctypes
+import errno
 import os
 import shutil
 import stat
@@ -110,7 +111,7 @@ def run_task(task: RunTask, send: Callable[[Message], None]) -> Exited:
                 start_new_session=True,
             )
     except OSError as error:
-        return Exited(code=1, error=str(error))
+        return Exited(code=1, error=str(error), disk_full=error.errno in (errno.ENOSPC, errno.EDQUOT))
     streams = ((process.stdout, True), (process.stderr, False))
     readers = [threading.Thread(target=capture.read, args=stream, daemon=True) for stream in streams]
     for reader in readers:

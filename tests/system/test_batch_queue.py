@@ -310,6 +310,19 @@ def test_notebook_preempts_own_batch_at_quota(tmp_path: Path) -> None:
 
 
 @pytest.mark.e2e
+def test_inputs_wait_for_room(cluster: MeshHarness) -> None:
+    cluster.start_node("desk", "--threads", "2", DASK_COMPUTEMESH__AGENT__TASK_LIMITS__DISK="5 MB")
+    ada, bob = User(cluster.login("ada")), User(cluster.login("bob"))
+    first, directory = start_blocked(cluster, ada, 1, files={"a": b"a" * 3 * 10**6})
+    ada.wait_for_log(first, "started")
+    second = bob.shell(f"test -e {directory}/all && wc -c < b", files={"b": b"b" * 3 * 10**6}, retries=0)
+    bob.wait_for_counts(second, running=1)
+    (directory / "all").touch()
+    assert (ada.results(first), bob.results(second)) == ([0], [3 * 10**6])
+    assert "disk limit is 5 MB" in bob.wait(bob.shell("true", files={"c": b"c" * 6 * 10**6})).error
+
+
+@pytest.mark.e2e
 def test_quota_and_revocation(cluster: MeshHarness) -> None:
     cluster.start_node("desk", "--threads", "3")
     ada = User(cluster.login("ada"))
