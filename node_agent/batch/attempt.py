@@ -14,7 +14,7 @@ from typing import Protocol
 from computemesh.exceptions import ComputeMeshError, InvalidJobError, RequestRejectedError
 from computemesh.models import batch
 from computemesh.models.batch import JobFile, JobSpec
-from computemesh.node_agent.batch.containers import assign_gpus
+from computemesh.node_agent.batch.containers import assign_gpus, check_memory
 from computemesh.node_agent.batch.executors import EXECUTORS, TaskFailedError
 from computemesh.node_agent.batch.job import JobEnvironment, LocalJob
 from computemesh.node_agent.batch.messages import WORK_DIRECTORY, Exited, RunTask
@@ -169,6 +169,8 @@ class Attempt:
                 )
             cpu_seconds = runner.measure_cpu_time() - cpu_before if spec.cpu_timeout else 0.0
             check_limits(spec, self._host.timeout, self._seconds, cpu_seconds)
+            if spec.image and spec.requirement.ram and self.pid is not None:
+                check_memory(self.pid, spec.requirement.ram)
             self._send_output()
 
     async def _upload(self, runner: RunnerSupervisor, names: Sequence[str]) -> None:

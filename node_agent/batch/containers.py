@@ -8,6 +8,7 @@ import subprocess
 import tempfile
 from asyncio.subprocess import Process
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import asdict, replace
 from pathlib import Path
 from typing import cast
@@ -17,10 +18,14 @@ import msgspec
 from computemesh.models.batch import JobSpec
 from computemesh.node_agent.allocations.sandboxes import SandboxFactory
 from computemesh.node_agent.batch import podman
+from computemesh.node_agent.batch.executors import TaskFailedError
 from computemesh.node_agent.batch.messages import Container
+from computemesh.node_agent.monitor.accounting import measure_tree_memory
+from computemesh.node_agent.platforms.processes import list_children, walk_tree
 from computemesh.node_agent.resources.manager import ResourceManager
 from computemesh.sandbox.layers import DYNAMIC_UIDS, PROXY_VARIABLES, Layer, Sandbox, SandboxLimits
 from computemesh.sandbox.selection import PROBE_TIMEOUT
+from computemesh.utils.formatting import format_size
 
 
 def create_podman_sandbox(sandboxes: SandboxFactory, user: str) -> Sandbox:
@@ -71,6 +76,20 @@ async def prepare_image(
     if code:
         raise podman.ContainerError(error or f"The pull of {container.image} was killed. It may exceed a node limit.")
     return msgspec.structs.replace(container, image=image)
+
+
+def check_memory(runner: int, limit: int) -> None:
+    """Raise `TaskFailedError` if the container of the process `runner` uses more than `limit` bytes.
+
+    Containers have no cgroup of their own, in which Podman could enforce the limit.
+    """
+    for pid in walk_tree(runner):
+        with suppress(OSError):
+            if Path(f"/proc/{pid}/comm").read_bytes() == b"conmon\n":  # the parent of the container's processes
+                if (used := measure_tree_memory(list_children(pid))) > limit:
+                    sizes = f"{format_size(used)} of memory, but its limit is {format_size(limit)}"
+                    raise TaskFailedError(f"The container was killed. It used {sizes}. Raise --ram.")
+                return
 
 
 def explain_unavailable() -> str:

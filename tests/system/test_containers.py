@@ -13,6 +13,7 @@ import psutil
 import pytest
 
 from computemesh.exceptions import ComputeMeshError
+from computemesh.models.requirements import Requirement
 from computemesh.node_agent.batch.containers import explain_unavailable
 from computemesh.node_agent.control_server import send_command
 from computemesh.testing import MeshHarness, run_cli, wait_for
@@ -158,6 +159,13 @@ def test_running_container(mesh: MeshHarness, ada: User) -> None:
         assert send_command(mesh.get_home("desk") / "node", "status")["batch_tasks"][0]["image"] == IMAGE
     finally:
         ada.cancel(job)
+
+
+def test_requested_memory_is_a_limit(ada: User) -> None:
+    options = {"image": IMAGE, "requirement": Requirement(ram=20 * 10**6), "retries": 0}
+    assert ada.results(ada.shell("sleep 1; echo 1", **options)) == [1]
+    (task,) = ada.tasks(ada.shell("busybox dd if=/dev/zero of=/dev/null bs=100M", **options))
+    assert "its limit is 20 MB" in task.error
 
 
 def test_memory_limit(mesh: MeshHarness, ada: User) -> None:
