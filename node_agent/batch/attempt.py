@@ -110,6 +110,7 @@ class Attempt:
             async with job.use_runner(spec, environment) as runner:
                 inputs = await job.inputs.fetch(files)  # A new runner starts in the meantime.
                 await runner.wait_until_ready()
+                self._host.check_job(job.user, spec)  # The policy can change during a pull or a download.
                 exited = await self._execute(runner, spec, self._build_request(runner, spec, environment, inputs))
                 if exited.disk_full:
                     raise OSError(f"The node's disk is full: {exited.error:.500}")
@@ -169,8 +170,9 @@ class Attempt:
                 )
             cpu_seconds = runner.measure_cpu_time() - cpu_before if spec.cpu_timeout else 0.0
             check_limits(spec, self._host.timeout, self._seconds, cpu_seconds)
-            if spec.image and spec.requirement.ram and self.pid is not None:
-                check_memory(self.pid, spec.requirement.ram)
+            if spec.image and spec.requirement.ram and self.pid is not None and not runner.tree.suspended:
+                # Reading PSS takes milliseconds per gigabyte, which would delay a suspension.
+                await asyncio.to_thread(check_memory, self.pid, spec.requirement.ram)
             self._send_output()
 
     async def _upload(self, runner: RunnerSupervisor, names: Sequence[str]) -> None:

@@ -20,7 +20,7 @@ from computemesh.node_agent.allocations.sandboxes import SandboxFactory
 from computemesh.node_agent.batch import podman
 from computemesh.node_agent.batch.executors import TaskFailedError
 from computemesh.node_agent.batch.messages import Container
-from computemesh.node_agent.monitor.accounting import measure_tree_memory
+from computemesh.node_agent.monitor.accounting import measure_tree_memory, sample_tree
 from computemesh.node_agent.platforms.processes import list_children, walk_tree
 from computemesh.node_agent.resources.manager import ResourceManager
 from computemesh.sandbox.layers import DYNAMIC_UIDS, PROXY_VARIABLES, Layer, Sandbox, SandboxLimits
@@ -86,7 +86,9 @@ def check_memory(runner: int, limit: int) -> None:
     for pid in walk_tree(runner):
         with suppress(OSError):
             if Path(f"/proc/{pid}/comm").read_bytes() == b"conmon\n":  # the parent of the container's processes
-                if (used := measure_tree_memory(list_children(pid))) > limit:
+                roots = list_children(pid)
+                rss = sum(member.usage.memory for root in roots for member in sample_tree(root))
+                if rss > limit and (used := measure_tree_memory(roots)) > limit:  # RSS is a cheap upper bound.
                     sizes = f"{format_size(used)} of memory, but its limit is {format_size(limit)}"
                     raise TaskFailedError(f"The container was killed. It used {sizes}. Raise --ram.")
                 return
