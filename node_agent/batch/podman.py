@@ -15,7 +15,7 @@ import os
 import shutil
 import subprocess
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
 import msgspec
@@ -29,6 +29,8 @@ PROGRAMS = ("podman", "crun", "unshare", "mount")
 INPUT_MOUNT = "/mesh/inputs"
 WORK_MOUNT = "/mesh/work"
 RUNTIME_DIRECTORY = "/dev/shm"  # noqa: S108 - `set_up` makes it private
+HOOKS_DIRECTORY = f"{RUNTIME_DIRECTORY}/hooks"
+"""Stays empty. The host's OCI hooks would run with the agent's privileges, and can add devices."""
 TEMPORARY_MOUNT = "/tmp"  # noqa: S108 - in the container
 RUNTIME_ANNOTATIONS = ("run.oci.", "io.podman.", "io.containers.", "io.kubernetes.", "org.systemd.", "module.wasm.")
 """Some Podman versions pass an image's annotations to the runtime, where these prefixes change the isolation."""
@@ -62,6 +64,7 @@ def set_up(container: Container) -> None:
     # Podman's locks and databases hold PIDs of one namespace. crun refuses hosts that mount both cgroup versions.
     for directory in filter(Path.is_dir, (Path(RUNTIME_DIRECTORY), database, Path("/sys/fs/cgroup/unified"))):
         _call(["mount", "--no-mtab", "--types=tmpfs", "--options=mode=700", "tmpfs", str(directory)])
+    Path(HOOKS_DIRECTORY).mkdir()
     # The owner's settings could add mounts, devices or variables.
     os.environ.update(CONTAINERS_CONF=os.devnull, XDG_RUNTIME_DIR=RUNTIME_DIRECTORY)
     if container.rootless:
@@ -110,6 +113,7 @@ def _build_options(container: Container, store: str, state: str) -> list[str]:
         f"--runtime-flag=root={RUNTIME_DIRECTORY}/crun",
         "--cgroup-manager=cgroupfs",
         "--events-backend=none",
+        f"--hooks-dir={HOOKS_DIRECTORY}",
         f"--default-mounts-file={os.devnull}",
     ]
 
@@ -176,10 +180,18 @@ def pull(container: Container) -> str:
         _call([*podman, "pull", "--quiet", f"--authfile={credentials}", "--", f"docker://{container.image}"])
         description = _call(inspect)
     (image,) = json.loads(description)
-    for name in image.get("Annotations") or ():
+    check_image(image.get("Annotations") or (), (image.get("Config") or {}).get("Env") or ())
+    return str(image["Id"])
+
+
+def check_image(annotations: Iterable[str], variables: Iterable[str]) -> None:
+    """Raise `ContainerError` if an image's metadata could weaken the isolation of its containers."""
+    for name in annotations:
         if name.startswith(RUNTIME_ANNOTATIONS):
             raise ContainerError(f"its annotation {name!r:.100} could change the container's isolation")
-    return str(image["Id"])
+    for entry in variables:
+        if "=" not in entry:  # Podman would copy its own variable, which can hold a proxy's password.
+            raise ContainerError(f"its variable {entry!r:.100} has no value")
 
 
 def _call(command: Sequence[str]) -> str:
