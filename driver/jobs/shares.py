@@ -151,7 +151,8 @@ class JobShares:
             return ""
         for node in nodes:
             untried = node.name not in rejections and not placement.explain_exclusion(job.spec, job.user, node)
-            awaited = len(rejections) < MAX_REJECTIONS and node.health is not Health.DEAD
+            # A job that has worked before waits for any node that could continue it.
+            awaited = job.counts.succeeded or (len(rejections) < MAX_REJECTIONS and node.health is not Health.DEAD)
             if untried and (awaited or not unschedulable_reasons(node, limits)):
                 return ""
         name, exclusion = next(iter(rejections.items()))

@@ -1,11 +1,13 @@
 """The demand, the grants and the exclusions of batch jobs."""
 
+from dataclasses import replace
+
 import pytest
 
 from computemesh.driver.allocation.allocator import NodeOffer, allocate
 from computemesh.driver.allocation.quotas import Quotas
 from computemesh.driver.jobs.shares import JobShares
-from computemesh.models.node import BatchSupport, Node, NodeInfo
+from computemesh.models.node import BatchSupport, Health, Node, NodeInfo
 from computemesh.placement.filters import EligibilityLimits
 from tests.driver.jobs.helpers import make_report, open_queue, submit
 
@@ -56,6 +58,8 @@ def test_job_fails_if_rejected_again_without_progress(queue, monkeypatch):
     succeed()
     assert not reject()
     assert reject() == "No node could run the job. On desk: The inputs are too large"
+    asleep = replace(make_node("laptop"), health=Health.DEAD)
+    assert not shares.explain_failure(queue.state.jobs[job], [make_node("desk"), asleep], EligibilityLimits())
 
 
 def test_tasks_beyond_cap_get_other_nodes(queue):
