@@ -109,7 +109,7 @@ async def test_login_required(jupyter: JupyterServer):
 
 async def test_cross_site_requests_rejected(jupyter: JupyterServer, monkeypatch):
     monkeypatch.setattr(handlers, "DriverClient", FakeDriverClient)
-    monkeypatch.setattr(handlers, "find_identity", lambda _: None)
+    monkeypatch.setattr(handlers, "find_identity", lambda: None)
     cookies = await log_in(jupyter)
     action = {"action": "stop", "key": "x"}
     assert (await jupyter.request("actions", action, Cookie=cookies))[0] == 403, "the XSRF token is missing"
@@ -140,7 +140,7 @@ async def test_authorizer_permissions(jupyter: JupyterServer, monkeypatch):
 
 async def test_only_actions_count_as_activity(jupyter: JupyterServer, monkeypatch):
     monkeypatch.setattr(handlers, "DriverClient", FakeDriverClient)
-    monkeypatch.setattr(handlers, "find_identity", lambda _: make_identity(Role.USER))
+    monkeypatch.setattr(handlers, "find_identity", lambda: make_identity(Role.USER))
     last_activity: Callable[[], Any] = lambda: jupyter.app.web_app.settings.get("api_last_activity")  # noqa: E731
     before = last_activity()
     assert (await jupyter.request("actions", **AUTH))[1]["name"] == "ada"
@@ -169,7 +169,7 @@ async def test_plots_require_ticket(jupyter: JupyterServer, monkeypatch):
     server = httpserver.HTTPServer(web.Application([(r"/(.*)", HostileDriver)]))
     server.add_socket(listener)
     url = f"http://127.0.0.1:{listener.getsockname()[1]}"
-    monkeypatch.setattr(handlers, "find_identity", lambda _: None)
+    monkeypatch.setattr(handlers, "find_identity", lambda: None)
     for module in (handlers, bokeh_proxy):
         monkeypatch.setattr(module, "driver_plot_server", lambda _, name="": bokeh_proxy.PlotServer(f"{url}/{name}"))
     ticket = (await jupyter.request("plots/", **AUTH))[1]["ticket"]
