@@ -254,7 +254,7 @@ class SqlResult:
         try:
             import pandas as pd
         except ImportError:
-            raise ConfigurationError("A DataFrame needs pandas. Run `pip install 'computemesh[sql]'`.") from None
+            raise ConfigurationError("A DataFrame needs pandas. Run `pip install 'duckdb>=2' pandas`.") from None
 
         def convert(kind: DuckDBPyType) -> str:
             return "VARCHAR" if kind.id in _WIDE_INTEGERS else str(kind)
@@ -352,7 +352,7 @@ def _connect(action: str, error_type: type[ComputeMeshError] = ComputeMeshError)
     try:
         import duckdb
     except ImportError:
-        raise ConfigurationError("SQL jobs need DuckDB. Run `pip install 'computemesh[sql]'`.") from None
+        raise ConfigurationError("SQL jobs need DuckDB. Run `pip install 'duckdb>=2' pandas`.") from None
     try:
         with duckdb.connect(config={"autoinstall_known_extensions": False}) as connection:
             # Replacements would let a query read the Python variables of this process.
