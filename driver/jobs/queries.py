@@ -34,7 +34,7 @@ def list_jobs(connection: sa.Connection, user: str | None, count: int) -> list[J
 
 
 def find_job(connection: sa.Connection, user: str, reference: str) -> JobInfo | None:
-    """Return the job with the ID `reference`, whoever submitted it, or the newest job of `user` with that name."""
+    """Return any user's job with the ID `reference`, or the newest job of `user` with that name."""
     by_name = (jobs.c.user == user) & (jobs.c.name == reference)
     row = connection.execute(_SUMMARY.where(jobs.c.id == reference if JOB_ID.fullmatch(reference) else by_name)).first()
     return None if row is None else _describe(row)
