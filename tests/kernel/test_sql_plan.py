@@ -73,7 +73,7 @@ def test_partitions(tmp_path: Path) -> None:
 
 def test_missing_duckdb(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "duckdb", None)
-    with pytest.raises(ConfigurationError, match=r"computemesh\[sql\]"):
+    with pytest.raises(ConfigurationError, match="SQL jobs need DuckDB. Run `pip install"):
         plan_job("FROM input", ["a.csv"])
 
 
