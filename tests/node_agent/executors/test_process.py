@@ -228,9 +228,17 @@ async def test_resubmit_after_cancel(cluster: Cluster, tmp_path: Path) -> None:
             assert await other.submit(block_first_attempt, started, key="again") == "second"
 
 
-async def test_interrupt_busy_task(cluster: Cluster) -> None:
-    future = cluster.submit(spin)
+async def test_interrupt_busy_task(cluster: Cluster, tmp_path: Path) -> None:
+    started = tmp_path / "started"
+
+    def start_spinning() -> None:
+        started.touch()
+        spin()
+
+    future = cluster.submit(start_spinning)
     await cluster.running(future.key)
+    # Deserialization imports modules, and Python discards an interrupt that hits one of importlib's callbacks.
+    await async_wait_for(started.exists)
     send_signal(cluster, future.key, "interrupt")
     with pytest.raises(TaskInterruptedError, match=r"^Interrupted on n1\.$"):
         await future
