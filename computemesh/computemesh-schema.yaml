@@ -197,6 +197,22 @@ properties:
             type: [string, number]
             format: bytes
             minimum: 0
+      models:
+        description: Settings for language models, read on the driver.
+        type: object
+        properties:
+          file-limit:
+            description: Disk space for the files of all models.
+            type: [string, number]
+            format: bytes
+            minimum: 0
+          queue-timeout:
+            description: >-
+              How long `mesh generate` and the OpenAI-compatible API wait for a free slot. Use more than
+              `clusters.grace-period`. Batch jobs wait without a limit.
+            type: [string, number]
+            format: duration
+            exclusiveMinimum: 0
       pools:
         description: >-
           Membership rules by pool name, such as `gpu: "vram >= 8GB"` or `night: "calendar('weekdays 18:00-08:00')"`.
@@ -417,6 +433,30 @@ properties:
               Accept work even if no sandbox can hide this account's files. Setting `sandbox` to `seccomp` or `off` has
               the same effect.
             type: boolean
+          models:
+            description: How this node runs language models.
+            type: object
+            properties:
+              server:
+                description: >-
+                  The URL of the owner's Ollama server, such as `http://127.0.0.1:11434`. If empty, the agent runs
+                  Ollama in a sandbox.
+                type: string
+              programs:
+                description: A directory that is searched for Ollama and llama.cpp before `PATH`.
+                type: string
+              parallel:
+                description: >-
+                  Requests that run at once, at most one per slot. Each needs memory for its context in every loaded
+                  model.
+                type: integer
+                minimum: 1
+                maximum: 256
+              idle-timeout:
+                description: Time without a request after which a model is unloaded.
+                type: [string, number]
+                format: duration
+                exclusiveMinimum: 0
           task-variables:
             description: Names of further environment variables that tasks inherit. Proxy settings are always inherited.
             type: [string, array]

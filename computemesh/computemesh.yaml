@@ -37,6 +37,9 @@ computemesh:
     retention: 7 days
     record-limit: 2 GB
     file-limit: 20 GB
+  models:
+    file-limit: 200 GB
+    queue-timeout: 3 minutes
   pools: {}
   sites: {}
   savings:
@@ -87,6 +90,11 @@ computemesh:
     upgrade: true
     sandbox: auto
     allow-unsandboxed: false
+    models:
+      server: ""
+      programs: ""
+      parallel: 4
+      idle-timeout: 5 minutes
     task-variables: []
     task-limits:
       read: []

@@ -13,6 +13,7 @@ from typing import Any
 from computemesh.driver.accounting.usage import UsageStore
 from computemesh.driver.allocation.service import AllocationService
 from computemesh.driver.auth.tokens import RateLimiter
+from computemesh.driver.catalog.service import CatalogService
 from computemesh.driver.clusters.cluster import MAX_EVENT_SIZE, MAX_EVENTS_PER_MINUTE
 from computemesh.driver.clusters.service import ClusterService
 from computemesh.driver.environments.libraries import LibraryService
@@ -40,8 +41,9 @@ from computemesh.protocol.agent import (
     Welcome,
 )
 from computemesh.protocol.base import Message, NodeEvent
-from computemesh.protocol.batch import ClaimTasks, TaskFinished, TaskOutput
+from computemesh.protocol.batch import ClaimTasks, TaskFinished, TaskOutput, TaskText
 from computemesh.protocol.codec import to_builtins
+from computemesh.protocol.inference import ModelReport
 from computemesh.protocol.scheduler import WorkerDied
 from computemesh.versions import check_versions
 
@@ -63,6 +65,7 @@ class AgentService:
     versions: Versions
     libraries: LibraryService
     dispatcher: Dispatcher
+    models: CatalogService
     _event_limiter: RateLimiter = field(default_factory=lambda: RateLimiter(MAX_EVENTS_PER_MINUTE), init=False)
 
     def connect(self, name: str, hello: Hello, connection: AgentConnection) -> None:
@@ -92,6 +95,7 @@ class AgentService:
         self.nodes.mark_connected(name, hello.incarnation, connection.address)
         self.allocations.handle_connect(name)
         self.libraries.handle_connect(name)
+        self.models.handle_connect(name)
         self.dispatcher.handle_connection_change(name)
 
     def flush_pending(self, name: str) -> None:
@@ -141,7 +145,9 @@ class AgentService:
             case LibraryReport():
                 self.libraries.handle_report(name, message)
                 self.clusters.context.changed.set()
-            case ClaimTasks() | TaskOutput() | TaskFinished():
+            case ModelReport():
+                self.models.handle_report(name, message)
+            case ClaimTasks() | TaskOutput() | TaskText() | TaskFinished():
                 self.dispatcher.handle_message(name, message)
             case MigrationStatus():
                 self._handle_migration_status(name, message)

@@ -16,6 +16,7 @@ from computemesh.driver.accounting.usage import UsageStore
 from computemesh.driver.agents import AgentService
 from computemesh.driver.allocation.service import AllocationService
 from computemesh.driver.auth.service import AuthConfig, AuthService
+from computemesh.driver.catalog.service import CatalogService
 from computemesh.driver.clusters.cluster import ClusterContext
 from computemesh.driver.clusters.sandboxes import SchedulerSandboxes
 from computemesh.driver.clusters.service import CHECK_INTERVAL, ClusterService
@@ -26,6 +27,7 @@ from computemesh.driver.deploy.rolling_upgrade import UpgradeService
 from computemesh.driver.environments.libraries import LibraryService
 from computemesh.driver.environments.named import NamedEnvironments, list_used_wheels
 from computemesh.driver.environments.wheels import WheelStore
+from computemesh.driver.inference.requests import InferenceService
 from computemesh.driver.jobs.dispatcher import Dispatcher
 from computemesh.driver.jobs.files import JobFileStore
 from computemesh.driver.jobs.queries import list_used_files
@@ -96,8 +98,11 @@ class Driver:
         )
         self.clusters = ClusterService(context, self.wheels)
         files = JobFileStore(directory / "job-files", self._list_used_files)
-        dispatcher = Dispatcher(self._queue, files, nodes, events, connections.send, context.changed.set)
+        send, reallocate = connections.send, context.changed.set
+        self.models = CatalogService(journal.store, directory / "models", nodes, events, send, reallocate)
+        dispatcher = Dispatcher(self._queue, files, self.models.catalog, nodes, events, send, reallocate)
         self.jobs = JobService(dispatcher, files, self.wheels, nodes, events)
+        self.inference = InferenceService(self.jobs, self.models.catalog, nodes)
         self.allocations = AllocationService(self.clusters, dispatcher.shares, dispatcher.count_running)
         self.agents = AgentService(
             events,
@@ -111,6 +116,7 @@ class Driver:
             self.versions,
             self.libraries,
             dispatcher,
+            self.models,
         )
         self.wake_on_lan = WakeOnLan(
             nodes.get_all,
@@ -135,13 +141,14 @@ class Driver:
         self.policy.reload()
         logger.info("Scheduler sandbox: %s", self.clusters.sandbox)
         await self.clusters.restore()
+        await self.inference.discard_stale()
         coroutines = (
             _repeat(HEALTH_CHECK_INTERVAL, self.nodes.check_health, self.libraries.sync),
             _repeat(CHECK_INTERVAL, self.clusters.check),
             self.allocations.run(),
             self.jobs.dispatcher.run(),
-            _repeat(REVOCATION_CHECK_INTERVAL, self.jobs.cancel_revoked),
-            _repeat(MAINTENANCE_INTERVAL, self.jobs.prune),
+            _repeat(REVOCATION_CHECK_INTERVAL, self.jobs.cancel_revoked, self.models.sync),
+            _repeat(MAINTENANCE_INTERVAL, self.jobs.prune, self.models.prune),
             _repeat(HEALTH_CHECK_INTERVAL, self._flush_usage),
             _repeat(HEALTH_CHECK_INTERVAL, self.policy.reload, self.events.snapshot_if_due),
             _repeat(MAINTENANCE_INTERVAL, self._prune_usage, self.events.compact, self.auth.renew_local_identities),
@@ -156,6 +163,7 @@ class Driver:
             task.cancel()
         self.feed.stop()
         self.upgrades.stop()
+        self.models.stop()
         await self.clusters.stop_all()
         self.events.record("driver-stopped", "The driver was stopped")
         await self._flush_usage()

@@ -46,6 +46,16 @@ from computemesh.driver.api.libraries import (
     UseEnvironmentHandler,
 )
 from computemesh.driver.api.metrics import MetricsHandler
+from computemesh.driver.api.models import (
+    AllowModelHandler,
+    CatalogHandler,
+    GenerateHandler,
+    ImportModelHandler,
+    ModelFileHandler,
+    ModelUsageHandler,
+    PullModelHandler,
+    RemoveModelHandler,
+)
 from computemesh.driver.api.nodes import (
     CordonHandler,
     DrainHandler,
@@ -97,6 +107,7 @@ def create_api_application(driver: Driver, endpoint: DashboardEndpoint | None) -
     environments = {"environments": driver.environments, "libraries": driver.libraries}
     jobs = {"jobs": driver.jobs, "directory": JobDirectory(driver.jobs, driver.clusters)}
     node_queries = {"nodes": nodes, "allocations": driver.allocations, **jobs}
+    catalog = {"catalog": driver.models}
     routes: list[Route] = [
         (r"/v1/openapi.json", OpenApiHandler, {}),
         (r"/v1/enroll", EnrollHandler, {}),
@@ -150,6 +161,14 @@ def create_api_application(driver: Driver, endpoint: DashboardEndpoint | None) -
         (r"/v1/credits/history", CreditHistoryHandler, jobs),
         (r"/v1/credits/grants", CreditGrantsHandler, jobs),
         (r"/v1/credits/settings", CreditSettingsHandler, jobs),
+        (r"/v1/catalog", CatalogHandler, catalog),
+        (r"/v1/catalog/usage", ModelUsageHandler, jobs),
+        (r"/v1/catalog/pull", PullModelHandler, catalog),
+        (r"/v1/catalog/import", ImportModelHandler, catalog),
+        (r"/v1/catalog/remove", RemoveModelHandler, catalog),
+        (r"/v1/catalog/allow", AllowModelHandler, catalog),
+        (r"/v1/catalog/files/([^/]+)", ModelFileHandler, {"store": driver.models.files, **catalog}),
+        (r"/v1/generate", GenerateHandler, {"inference": driver.inference}),
         (r"/metrics", MetricsHandler, {"nodes": nodes, "usage": driver.usage, **clusters, **jobs}),
         (r"/install.sh", InstallScriptHandler, {"installer": driver.installer}),
         (r"/install/([\w.-]+)", WheelHandler, {"installer": driver.installer}),

@@ -46,6 +46,7 @@ from computemesh.node_agent.workspace.support import WorkspaceSupport
 from computemesh.protocol import agent as messages
 from computemesh.protocol.base import Message, NodeEvent
 from computemesh.protocol.batch import BatchCommand
+from computemesh.protocol.inference import SetModels
 from computemesh.sandbox.layers import Sandbox
 from computemesh.security.allowlist import AllowlistUpdate
 from computemesh.security.credentials import Identity
@@ -132,7 +133,7 @@ class Agent:
         if not self.config.dedicated:
             loops.append(self.enforcer.poll_input(self.get_input_age))
         if not self.config.self_test:
-            loops += [self.enforcer.run(), self.allocations.library.run()]
+            loops += [self.enforcer.run(), self.allocations.library.run(), self.allocations.models.run()]
         if self.config.matmul_benchmark:
             loops.append(self.benchmark.run())
         stopped = asyncio.create_task(self._stop.wait())
@@ -230,6 +231,7 @@ class Agent:
             self.controller.set_admin_rules(message.rules)
             self.migration.manager.resend_statuses()
             self.allocations.library.resend()
+            self.allocations.models.resend()
             self.allocations.batch.handle_connect()
             if self.config.self_test:
                 self._stop.set()
@@ -246,6 +248,8 @@ class Agent:
             self.allocations.batch.handle_message(message)
         elif isinstance(message, messages.SetLibrary):
             self.allocations.library.configure(message)
+        elif isinstance(message, SetModels):
+            self.allocations.models.configure(message)
         elif isinstance(message, messages.MigrationCommand):
             self.migration.manager.handle_message(message)
         elif isinstance(message, messages.ProcessCommand):
@@ -342,7 +346,11 @@ def create_agent(
     environments = default_directory(config.home)
     workspaces = WorkspaceSupport(resources.node, config.home)
     batch = BatchHooks(
-        send, lambda: session.connection.info, lambda: session.reconnector.identity, config.home / "images"
+        send,
+        lambda: session.connection.info,
+        lambda: session.reconnector.identity,
+        config.home / "images",
+        config.home / "models",
     )
     allocations = AllocationManager(resources, sandboxes, environments, info.cuda, hooks, random, workspaces, batch)
     migration = MigrationIntegration(identity, resources, allocations, environments, send, random)

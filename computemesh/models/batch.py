@@ -20,6 +20,7 @@ import msgspec
 from computemesh.exceptions import InvalidJobError
 from computemesh.models.environment import EnvironmentSpec
 from computemesh.models.images import is_reference
+from computemesh.models.inference import ModelSettings, normalize_name, parse_request
 from computemesh.models.requirements import NO_REQUIREMENT, Requirement, parse_requirement
 from computemesh.utils.formatting import format_size
 
@@ -61,6 +62,7 @@ class ExecutorKind(StrEnum):
     SCRIPT = "script"  # The path of a Python script among the job's inputs.
     SHELL = "shell"  # A command line for ``sh -c``.
     SQL = "sql"  # A DuckDB query. `JobSpec.sql` has its settings.
+    MODEL = "model"  # The name of a language model. Each payload is a `ModelRequest`.
 
 
 class TaskState(StrEnum):
@@ -139,6 +141,13 @@ class JobSpec(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     network: bool = False
     """Whether the container has network access. Tasks without an image always have it."""
     sql: SqlSettings | None = None
+    model: ModelSettings | None = None
+    """Set by the driver for a model job."""
+
+    @property
+    def interactive(self) -> bool:
+        """See `ModelSettings.interactive`."""
+        return self.model is not None and self.model.interactive
 
     @property
     def slots(self) -> int:
@@ -366,7 +375,30 @@ def validate_request(request: JobRequest) -> list[float]:
                 position = bisect.bisect(shared, path)
                 if clash := _find_clash([*shared[position - 1 : position], path, *shared[position : position + 1]]):
                     raise InvalidJobError(f"Task {index} and the job both have the input {clash}. Remove one.")
-    return get_costs(request.tasks)
+    costs = get_costs(request.tasks)
+    if request.spec.executor is ExecutorKind.MODEL:
+        _validate_model_job(request)
+    elif request.spec.model is not None:
+        raise InvalidJobError(f"A {request.spec.executor} job cannot have model settings. Remove them.")
+    return costs
+
+
+def _validate_model_job(request: JobRequest) -> None:
+    spec = request.spec
+    if (name := normalize_name(spec.command)) != spec.command:
+        raise InvalidJobError(f"The model's name {spec.command!r} is not in its canonical form. Use {name!r}.")
+    unsupported = {
+        "arguments": spec.arguments,
+        "an environment": spec.environment,
+        "variables": spec.variables,
+        "a CPU timeout": spec.cpu_timeout,
+        "input or output files": spec.outputs or any(request.iterate_inputs()),
+    }
+    for label, value in unsupported.items():
+        if value:
+            raise InvalidJobError(f"A model job runs no command, so it cannot have {label}. Remove the option.")
+    for index, task in enumerate(request.tasks):
+        parse_request(bytes(task.payload), "The request" if spec.interactive else f"Payload {index}")
 
 
 def _validate_spec(spec: JobSpec) -> None:

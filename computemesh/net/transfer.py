@@ -6,7 +6,7 @@ import hashlib
 import http.client
 import json
 import ssl
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO
@@ -69,9 +69,21 @@ def download_file(
         raise error(f"The download of {destination.name} is incomplete or damaged. Try again.")
 
 
+def stream_lines(identity: Identity, path: str, body: bytes) -> Generator[bytes]:
+    """Send a POST request, and yield each line of the response when it arrives. Closing the generator disconnects.
+
+    Raises
+    ------
+    DriverError
+        If the driver is unreachable, refuses the request, or sends nothing for `TIMEOUT` seconds.
+    """
+    with _request(identity, "POST", path, body, len(body)) as response:
+        yield from response
+
+
 @contextmanager
 def _request(
-    identity: Identity, method: str, path: str, body: Iterator[bytes] | None = None, size: int = 0
+    identity: Identity, method: str, path: str, body: Iterator[bytes] | bytes | None = None, size: int = 0
 ) -> Iterator[http.client.HTTPResponse]:
     host, port = parse_address(identity.driver)
     context = identity.client_context((Role.DRIVER,))
@@ -91,7 +103,7 @@ def _request(
     except (http.client.HTTPException, ConnectionError, TimeoutError, ssl.SSLError) as error:
         if isinstance(error, DriverError):
             raise
-        raise DriverUnreachableError(f"The transfer of a file from or to {host}:{port} failed: {error!r}") from None
+        raise DriverUnreachableError(f"The transfer from or to {host}:{port} failed: {error!r}") from None
     finally:
         connection.close()
 
@@ -100,4 +112,4 @@ def _read_error(response: http.client.HTTPResponse) -> str:
     try:
         return str(json.loads(response.read())["error"])
     except (ValueError, KeyError, TypeError):
-        return f"The driver returned HTTP status {response.status} for a file."
+        return f"The driver returned HTTP status {response.status}."

@@ -22,6 +22,7 @@ from computemesh.policy.values import (
     parse_dates,
     parse_executors,
     parse_images,
+    parse_models,
     parse_names,
     parse_networks,
     parse_percent,
@@ -74,6 +75,7 @@ class Policy:
     batch_timeout: float = float("inf")
     images: frozenset[str] = frozenset()
     container_network: bool = False
+    models: NameFilter = None
     suspend_after: float = 0.0
     resume_after: float = 30.0
     evict_after: float = 60.0
@@ -146,6 +148,7 @@ _TIMEOUT = parse_timeout, lambda value: UNLIMITED if value == float("inf") else 
 _DURATION = parse_period, _format_duration
 _EXECUTORS = parse_executors, _format_allowlist
 _IMAGES = parse_images, _format_allowlist
+_MODELS = parse_models, _format_allowlist
 _NAMES = parse_names, _format_allowlist
 _NETWORKS = parse_networks, _format_allowlist
 _PERCENT = parse_percent, "{:g} %".format
@@ -178,6 +181,7 @@ FIELDS = (
     PolicyField("batch-timeout", "run time after which a batch task is killed", "any", min, *_TIMEOUT),
     PolicyField("images", "container images that may run here", [], intersect_patterns, *_IMAGES),
     PolicyField("container-network", "let containers use the network on request", False, and_, *_BOOL),
+    PolicyField("models", "language models that may run here", ["llama3.2"], _intersect, *_MODELS),
     PolicyField("suspend-after", "duration of your input before tasks are suspended", "0 s", min, *_DURATION),
     PolicyField("resume-after", "time without input before suspended tasks resume", "30 s", max, *_DURATION),
     PolicyField("evict-after", "time before suspended tasks are evicted", "1 min", min, *_DURATION),

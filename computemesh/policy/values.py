@@ -10,6 +10,7 @@ import re
 
 from computemesh.exceptions import InvalidRequirementError
 from computemesh.models.images import is_pattern
+from computemesh.models.inference import normalize_name
 from computemesh.models.requirements import parse_requirement
 from computemesh.policy.schedule import parse_calendar, validate_timezone
 from computemesh.utils.time import parse_duration
@@ -151,6 +152,14 @@ def parse_images(value: object) -> frozenset[str]:
                 "a prefix such as 'docker.io/library/*', or 'none'."
             )
     return patterns
+
+
+def parse_models(value: object) -> NameFilter:
+    """Parse a list of language models. ``none`` and an empty list allow no model."""
+    if value in ("none", ["none"], [], ()):
+        return frozenset()
+    names = parse_names(value)
+    return None if names is None else frozenset(map(normalize_name, names))
 
 
 def _parse_strings(value: object) -> list[str]:

@@ -28,6 +28,7 @@ from computemesh.models.node import (
 from computemesh.models.workspace import WorkspaceSpec
 from computemesh.protocol.base import Message, NodeEvent
 from computemesh.protocol.batch import BatchCommand, BatchReport
+from computemesh.protocol.inference import ModelReport, SetModels
 from computemesh.security.allowlist import AllowlistUpdate
 
 WORKER_DIED = "worker-died"
@@ -158,7 +159,17 @@ class LibraryReport(Message, frozen=True, kw_only=True, tag="library-report"):
 
 
 ProcessReport = ProcessList | CommandAck
-AgentToDriver = Hello | Heartbeat | NodeEvent | Leaving | MigrationStatus | ProcessReport | LibraryReport | BatchReport
+AgentToDriver = (
+    Hello
+    | Heartbeat
+    | NodeEvent
+    | Leaving
+    | MigrationStatus
+    | ProcessReport
+    | LibraryReport
+    | BatchReport
+    | ModelReport
+)
 
 # Driver to agent
 
@@ -339,6 +350,7 @@ DriverToAgent = (
     | ConfigureAllocation
     | SetAllocations
     | SetLibrary
+    | SetModels
     | PolicyUpdate
     | WakePeer
     | Leave

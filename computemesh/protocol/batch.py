@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from enum import StrEnum
 
-from computemesh.models.batch import JobFile
+from computemesh.models.batch import JobFile, JobSpec
 from computemesh.protocol.base import Message
 
 BATCH_CLUSTER_PREFIX = "batch:"
@@ -28,6 +28,8 @@ class Outcome(StrEnum):
     OWNER_TIMEOUT = "owner-timeout"  # Like FAILED. The limit of the node's owner was lower than the job's.
     INTERRUPTED = "interrupted"  # The task was preempted or evicted, or its lease expired. It is requeued.
     REJECTED = "rejected"  # The node cannot run this job. The task is requeued for other nodes.
+    INVALID = "invalid"  # The payload cannot succeed on any node. The task fails without a retry.
+    DENIED = "denied"  # The owner's allowlist excludes the job's model. The whole job fails.
 
 
 class ClaimTasks(Message, frozen=True, kw_only=True, tag="claim-tasks"):
@@ -46,6 +48,15 @@ class TaskOutput(Message, frozen=True, kw_only=True, tag="task-output"):
 
     lease: str
     log: bytes
+
+
+class TaskText(Message, frozen=True, kw_only=True, tag="task-text"):
+    """A part of a model's answer, in UTF-8. The driver passes it to the waiting client and does not store it."""
+
+    lease: str
+    offset: int
+    """The number of characters that this attempt has generated before."""
+    text: bytes
 
 
 class TaskFinished(Message, frozen=True, kw_only=True, tag="task-finished"):
@@ -74,6 +85,8 @@ class StartTask(Message, frozen=True, kw_only=True, tag="start-task"):
     slots: int
     payload: str
     inputs: tuple[JobFile, ...] = ()
+    spec: JobSpec | None = None
+    """The settings of a model job, which are small. A request for them would delay the first token."""
 
 
 class EndLeases(Message, frozen=True, kw_only=True, tag="end-leases"):
@@ -82,5 +95,5 @@ class EndLeases(Message, frozen=True, kw_only=True, tag="end-leases"):
     leases: tuple[str, ...]
 
 
-BatchReport = ClaimTasks | TaskOutput | TaskFinished
+BatchReport = ClaimTasks | TaskOutput | TaskText | TaskFinished
 BatchCommand = StartTask | EndLeases

@@ -124,6 +124,8 @@ class Sandbox:
     """Names of environment variables to inherit in addition to `INHERITED_VARIABLES`."""
     mounts: tuple[str, ...] = ()
     """Writable paths at which the first process mounts FUSE file systems, before it confines itself."""
+    private_network: bool = False
+    """Whether the sandbox has only its own loopback interface. This requires bubblewrap."""
 
     def with_readable(self, paths: Iterable[str]) -> Self:
         """Return a sandbox that can also read `paths`."""
@@ -248,6 +250,8 @@ def _write_database(file: Path, entry: str) -> None:
 
 def _bubblewrap(sandbox: Sandbox) -> list[str]:
     command = [sandbox.bwrap, "--unshare-pid", "--unshare-ipc", "--unshare-cgroup-try"]
+    if sandbox.private_network:
+        command += ["--unshare-net"]
     if not sandbox.detached:
         command += ["--die-with-parent"]
     elif sandbox.seccomp:

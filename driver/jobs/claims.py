@@ -6,12 +6,14 @@ import itertools
 import math
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from computemesh.driver.allocation.ledger import GPU_UNITS, get_task_size
 from computemesh.driver.allocation.model import Resources
+from computemesh.driver.catalog.catalog import Catalog
 from computemesh.driver.jobs import placement
 from computemesh.driver.jobs.model import ActiveJob, Lease
+from computemesh.driver.jobs.model_capacity import ModelCapacity
 from computemesh.driver.jobs.queue import Transaction
 from computemesh.models.node import NodeInfo
 from computemesh.protocol.batch import StartTask
@@ -36,6 +38,7 @@ class ClaimLimits:
     """By job, the nodes that can run it."""
     usage: Mapping[str, float]
     """By user, the recent slot seconds of batch tasks."""
+    catalog: Catalog = field(default_factory=Catalog)
 
 
 def get_speed(info: NodeInfo) -> float:
@@ -57,6 +60,7 @@ class ClaimRound:
         self._node_used: defaultdict[str, list[int]] = defaultdict(lambda: [0, 0, 0])
         self._node_tasks: Counter[str] = Counter()
         self._user_slots: Counter[str] = Counter()
+        self._models = ModelCapacity(limits.catalog)
         self._loads: dict[str, dict[str, placement.NodeLoad]] = {}
         """By job and node, for the jobs with mixed costs that this round has considered."""
         self._jobs: defaultdict[str, list[str]] = defaultdict(list)
@@ -88,6 +92,7 @@ class ClaimRound:
             self._used[job.user, lease.node][resource] += amount
             self._node_used[lease.node][resource] += amount
         self._node_tasks[lease.node] += 1
+        self._models.add(job, lease.node)
         if job.id in self._loads:
             self._loads[job.id][lease.node].running += 1
             self._loads[job.id][lease.node].remaining_cost += lease.cost
@@ -115,6 +120,8 @@ class ClaimRound:
             # The allocator can grant memory and GPUs that another user's tasks still occupy.
             info, (_, memory, gpus) = limits.nodes[node], self._node_used[node]
             if not placement.fits(size, (slots, info.ram - memory, len(info.gpus) * GPU_UNITS - gpus)):
+                continue
+            if not self._models.admit(job, info):
                 continue
             if (max_cost := self._get_max_cost(job, node)) and (
                 task := self._transaction.claim(job.id, node, max_cost)

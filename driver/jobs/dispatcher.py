@@ -16,20 +16,32 @@ from typing import TypeVar
 import msgspec
 
 from computemesh import config
+from computemesh.driver.catalog.catalog import Catalog
 from computemesh.driver.jobs import placement
 from computemesh.driver.jobs.claims import MAX_CLAIMS, ClaimLimits, ClaimRound, get_speed
 from computemesh.driver.jobs.files import JobFileStore
 from computemesh.driver.jobs.model import ActiveJob, Lease
-from computemesh.driver.jobs.queue import JobQueue, Transaction
+from computemesh.driver.jobs.queue import JobQueue, QueueState, Transaction
 from computemesh.driver.jobs.shares import JobShares
+from computemesh.driver.jobs.streams import DIVERGED, AnswerStream
 from computemesh.driver.nodes.service import NodeService
 from computemesh.driver.state.event_log import EventLog
 from computemesh.exceptions import InvalidJobError
 from computemesh.models import batch
+from computemesh.models.inference import Answer
 from computemesh.models.node import Health, NodeInfo
 from computemesh.placement.filters import unschedulable_reasons
 from computemesh.protocol.base import Message
-from computemesh.protocol.batch import BatchReport, ClaimTasks, EndLeases, Outcome, StartTask, TaskFinished, TaskOutput
+from computemesh.protocol.batch import (
+    BatchReport,
+    ClaimTasks,
+    EndLeases,
+    Outcome,
+    StartTask,
+    TaskFinished,
+    TaskOutput,
+    TaskText,
+)
 from computemesh.security.credentials import NAME_PATTERN
 
 logger = logging.getLogger(__name__)
@@ -65,13 +77,16 @@ class Dispatcher:
         self,
         queue: JobQueue,
         files: JobFileStore,
+        catalog: Catalog,
         nodes: NodeService,
         events: EventLog,
         send: Callable[[str, Message], bool],
         reallocate: Callable[[], None],
     ) -> None:
         self._lock, self._wakeup = asyncio.Lock(), asyncio.Event()
-        self.queue, self.shares = queue, JobShares(queue, self._wakeup.set)
+        self.queue, self.shares = queue, JobShares(queue, catalog, self._wakeup.set)
+        self.streams: dict[str, AnswerStream] = {}
+        """By interactive job. The job's submitter adds and removes the entry."""
         self._files, self._nodes, self._events, self._send, self._reallocate = files, nodes, events, send, reallocate
         self._lease_timeout = config.get_seconds("jobs.lease-timeout")
         self._offers: dict[str, Mapping[str, int]] = {}
@@ -103,7 +118,7 @@ class Dispatcher:
         self._reallocate()
         return result
 
-    async def wait_for_end(self, job: str, timeout: float) -> None:
+    async def wait_for_end(self, job: str, timeout: float | None) -> None:
         """Wait up to `timeout` seconds for a job to finish."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout):
@@ -149,6 +164,9 @@ class Dispatcher:
             self._offers[node] = message.slots
         elif (job := self.find_job(node, message.lease)) is None:
             self._send(node, EndLeases(leases=(message.lease,)))
+        elif isinstance(message, TaskText):
+            self._handle_text(job, message)
+            return
         elif (pending := self._inbox.reports.get(message.lease)) is None or pending.outcome is Outcome.INTERRUPTED:
             log = message.log[: MAX_ATTEMPT_LOG_SIZE - self._log_sizes[message.lease]]
             self._log_sizes[message.lease] += len(log)
@@ -157,6 +175,19 @@ class Dispatcher:
                 self._inbox.reports[message.lease] = report = self._check_report(job, message)
                 self._exclude_if_unsuitable(job, node, report)
         self._wakeup.set()
+
+    def _handle_text(self, job: ActiveJob, message: TaskText) -> None:
+        stream, text = self.streams.get(job.id), message.text.decode(errors="replace")
+        if (
+            stream is None
+            or job.spec.model is None
+            or not job.spec.model.stream
+            or message.lease in self._inbox.reports
+        ):
+            return
+        if not stream.add(max(0, message.offset), text):
+            self._inbox.reports[message.lease] = _report_divergence(message.lease)
+            self._wakeup.set()
 
     def interrupt_node(self, node: str, reason: str, keep: Iterable[str] = ()) -> None:
         """Requeue the tasks of a node, except those of the leases in `keep`."""
@@ -173,17 +204,24 @@ class Dispatcher:
         succeeded, error = report.outcome is Outcome.SUCCEEDED, report.error[: 4 * batch.MAX_ERROR_LENGTH]
         seconds = report.seconds if 0 <= report.seconds < math.inf else 0.0
         try:
-            self._validate_report(job.user, report)
-        except (InvalidJobError, UnicodeError) as problem:
+            self._validate_report(job, report)
+            answer = msgspec.json.decode(report.result, type=Answer) if succeeded and job.spec.model else None
+        except (InvalidJobError, UnicodeError, msgspec.DecodeError) as problem:
             error = f"The node sent an invalid report. {problem}".encode(errors="replace")
             return TaskFinished(lease=report.lease, outcome=Outcome.FAILED, error=error, seconds=seconds)
+        if (stream := self.streams.get(job.id)) is not None:
+            stream.invalid |= report.outcome is Outcome.INVALID
+            if answer is not None and not (answer.text or "").startswith(stream.text):
+                return _report_divergence(report.lease)
         result, error = (report.result, b"") if succeeded else (b"", error)
         outputs = () if report.outcome in (Outcome.INTERRUPTED, Outcome.REJECTED) else report.outputs
         return msgspec.structs.replace(report, result=result, error=error, log=b"", seconds=seconds, outputs=outputs)
 
-    def _validate_report(self, user: str, report: TaskFinished) -> None:
+    def _validate_report(self, job: ActiveJob, report: TaskFinished) -> None:
+        if job.spec.model is None and report.outcome in (Outcome.INVALID, Outcome.DENIED):
+            raise InvalidJobError(f"Only a model task can have the outcome {report.outcome}.")
         batch.validate_files(report.outputs, "The task")
-        if missing := [file.path for file in report.outputs if not self._files.contains(user, file.sha256)]:
+        if missing := [file.path for file in report.outputs if not self._files.contains(job.user, file.sha256)]:
             raise InvalidJobError(f"The driver lacks the output {missing[0]}.")
         valid = len(report.result) <= batch.MAX_RESULT_SIZE and batch.is_json(report.result.decode())
         if report.outcome is Outcome.SUCCEEDED and not valid:
@@ -192,7 +230,7 @@ class Dispatcher:
     def _exclude_if_unsuitable(self, job: ActiveJob, node: str, report: TaskFinished) -> None:
         if report.outcome is Outcome.OWNER_TIMEOUT:
             others = [other for other in self._nodes.cached if other.health is not Health.DEAD]
-            if not placement.allows_more_time(job, self._nodes.get(node), others):
+            if not placement.allows_more_time(job, self._nodes.get(node), others, self.shares.catalog):
                 return
         elif report.outcome is not Outcome.REJECTED:
             return
@@ -224,9 +262,13 @@ class Dispatcher:
         for lease in self._leases.values():
             if lease.node not in self._events.state.nodes:
                 self._interrupt(lease.id, f"{lease.node} was removed from the mesh.")
-            elif now > self._deadlines[lease.id]:
+            elif now > self._deadlines[lease.id] or self._delays_client(lease):
                 self._interrupt(lease.id, f"{lease.node} stopped responding.")
         self.shares.expire_exclusions()
+
+    def _delays_client(self, lease: Lease) -> bool:
+        """Return whether a client waits for a node that is suspected. It should not wait for the lease to expire."""
+        return lease.job in self.streams and self._nodes.registry.runtime(lease.node).health is not Health.ALIVE
 
     def _get_limits(self) -> ClaimLimits:
         shares = self.shares
@@ -237,13 +279,19 @@ class Dispatcher:
             if node.name in granted and not unschedulable_reasons(node, self._nodes.limits)
         }
         return ClaimLimits(
-            nodes, dict(self._offers), shares.grants, shares.max_slots, shares.get_eligible(), shares.usage
+            nodes,
+            dict(self._offers),
+            shares.grants,
+            shares.max_slots,
+            shares.get_eligible(),
+            shares.usage,
+            shares.catalog,
         )
 
     def _may_claim(self, limits: ClaimLimits) -> bool:
         """Return False if a transaction would change nothing. Even an empty one writes to disk."""
         jobs, used = self.queue.state.jobs, self.shares.count_slots()
-        if any(self._explain_failure(jobs[job]) for job in self.shares.exclusions if job in jobs):
+        if self._list_failures(self.queue.state):
             return True
         return any(
             min(granted[0], limits.offers.get(node, {}).get(user, 0)) > used.get(user, Counter())[node]
@@ -251,8 +299,11 @@ class Dispatcher:
             for node, granted in limits.grants.get(user, {}).items()
         )
 
-    def _explain_failure(self, job: ActiveJob) -> str:
-        return self.shares.explain_failure(job, self._nodes.cached, self._nodes.limits)
+    def _list_failures(self, state: QueueState) -> list[tuple[str, str]]:
+        """Return the jobs that cannot continue, each with its error."""
+        shares, nodes = self.shares, self._nodes
+        jobs = (job for job in state.jobs.values() if job.spec.model is not None or job.id in shares.exclusions)
+        return [(job.id, error) for job in jobs if (error := shares.explain_failure(job, nodes.cached, nodes.limits))]
 
     def _apply(self, transaction: Transaction, inbox: _Inbox, limits: ClaimLimits) -> list[tuple[str, StartTask]]:
         state = transaction.state
@@ -264,9 +315,9 @@ class Dispatcher:
                 enrolled = self._events.state.nodes.get(lease.node)
                 info = enrolled.info if enrolled is not None and enrolled.info is not None else NodeInfo(lease.node)
                 transaction.finish(lease.node, report, get_payee(info), get_speed(info))
-        for job in [state.jobs[job] for job in self.shares.exclusions if job in state.jobs]:
-            if job.counts.pending and (error := self._explain_failure(job)):
-                transaction.cancel(job.id, error)
+        for job, error in self._list_failures(state):
+            if not state.jobs[job].counts.state.finished:
+                transaction.cancel(job, error)
         return list(itertools.islice(ClaimRound(transaction, limits, time.time()).run(), MAX_CLAIMS))
 
     async def _commit(self, change: Callable[[Transaction], T]) -> T:
@@ -281,7 +332,8 @@ class Dispatcher:
             self._finished.set()
             self._finished = asyncio.Event()
             self._reallocate()
-            asyncio.get_running_loop().call_soon(self._record_finished, finished)
+        if recorded := [job for job in finished if not job.spec.interactive]:
+            asyncio.get_running_loop().call_soon(self._record_finished, recorded)
         return result
 
     def _sync_leases(self) -> None:
@@ -300,6 +352,10 @@ class Dispatcher:
                 counts = job.counts
                 text = f"{job.id} of {job.user} {counts.state}: {counts.succeeded} of {counts.total} tasks succeeded"
                 self._events.record("job-finished", text, batch_job=job.id, user=job.user, actor=job.user)
+
+
+def _report_divergence(lease: str) -> TaskFinished:
+    return TaskFinished(lease=lease, outcome=Outcome.INVALID, error=DIVERGED.encode())
 
 
 def get_payee(info: NodeInfo) -> str:

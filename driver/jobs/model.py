@@ -8,6 +8,16 @@ from computemesh.models.batch import JobSpec, TaskCounts
 
 
 @dataclass(frozen=True, slots=True)
+class Payment:
+    """The credits for a succeeded task. `owner` earns the payout."""
+
+    task: int
+    price: int
+    payout: int
+    owner: str
+
+
+@dataclass(frozen=True, slots=True)
 class ActiveJob:
     """A job with pending or running tasks."""
 
@@ -23,6 +33,8 @@ class ActiveJob:
     log_size: int
     seconds_per_unit: float = field(default=0.0, compare=False)
     """The run time of the last succeeded task, for a cost of 1 on a node of speed 1. 0 if unknown. Not stored."""
+    payments: tuple[Payment, ...] = field(default=(), compare=False)
+    """The succeeded tasks of an interactive job. They are paid when all have succeeded. Not stored."""
 
 
 @dataclass(frozen=True, slots=True)

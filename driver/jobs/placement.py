@@ -11,6 +11,7 @@ import msgspec
 
 from computemesh.driver.allocation.ledger import MAX_GROUPS
 from computemesh.driver.allocation.model import Resources
+from computemesh.driver.catalog.catalog import Catalog
 from computemesh.driver.jobs.model import ActiveJob
 from computemesh.models.batch import JobSpec
 from computemesh.models.clusters import Demand
@@ -25,8 +26,11 @@ MAX_SLOWDOWN = 4.0
 """A slow node prefers tasks that take it at most this many times as long as the costliest task takes the fastest."""
 
 
-def explain_exclusion(spec: JobSpec, user: str, node: Node) -> str:
-    """Return why a node cannot run a job even when it is idle, as a phrase that follows its name. Empty if it can."""
+def explain_exclusion(spec: JobSpec, user: str, node: Node, catalog: Catalog, installing: bool = False) -> str:
+    """Return why a node cannot run a job even when it is idle, as a phrase that follows its name. Empty if it can.
+
+    With `installing`, a node that may still get the job's model counts as able.
+    """
     support = node.info.batch
     if support is None or spec.executor not in support.executors:
         return f"does not support {spec.executor} jobs"
@@ -36,22 +40,26 @@ def explain_exclusion(spec: JobSpec, user: str, node: Node) -> str:
         return violation
     if violation := allowlist_violation(node.task_allowlist, spec.requirement.pool, "process", user):
         return violation
-    return next(iter(unmet_requirements(spec.requirement, node)), "")
+    if unmet := unmet_requirements(spec.requirement, node):
+        return unmet[0]
+    if spec.model is None or (installing and node.name not in catalog.reports):
+        return ""
+    return catalog.explain_exclusion(spec.command, spec.model, node.info, installing)
 
 
 def get_placement_key(spec: JobSpec) -> Hashable:
     """Return the part of a job that `explain_exclusion` reads."""
-    return spec.executor, spec.requirement, spec.image, spec.network
+    return spec.executor, spec.requirement, spec.image, spec.network, spec.model and (spec.command, spec.model)
 
 
-def allows_more_time(job: ActiveJob, node: Node, others: Iterable[Node]) -> bool:
+def allows_more_time(job: ActiveJob, node: Node, others: Iterable[Node], catalog: Catalog) -> bool:
     """Return whether one of `others` can run a job, and its owner allows longer tasks than the owner of `node`."""
 
     def get_timeout(item: Node) -> float:
         return (item.info.batch.timeout if item.info.batch else None) or math.inf
 
     longer = (other for other in others if get_timeout(other) > get_timeout(node))
-    return any(not explain_exclusion(job.spec, job.user, other) for other in longer)
+    return any(not explain_exclusion(job.spec, job.user, other, catalog) for other in longer)
 
 
 def explain_quota(spec: JobSpec, quota: Quota) -> str:
@@ -70,7 +78,9 @@ def explain_quota(spec: JobSpec, quota: Quota) -> str:
     return ""
 
 
-def explain_unsatisfiable(spec: JobSpec, user: str, nodes: Sequence[Node], rule_pools: Iterable[str]) -> str:
+def explain_unsatisfiable(
+    spec: JobSpec, user: str, nodes: Sequence[Node], rule_pools: Iterable[str], catalog: Catalog
+) -> str:
     """Return why none of the mesh's nodes, online or not, can run a job. Empty if one can, or if there are no nodes.
 
     The members of the pools in `rule_pools` can change with the time of day. Charge and throughput vary too.
@@ -81,10 +91,17 @@ def explain_unsatisfiable(spec: JobSpec, user: str, nodes: Sequence[Node], rule_
     if requirement.pool in rule_pools:
         nodes = [replace(node, info=replace(node.info, pools=(requirement.pool,))) for node in nodes]
     relaxed = msgspec.structs.replace(spec, requirement=requirement)
-    reasons = {node.name: explain_exclusion(relaxed, user, node) for node in nodes}
+    reasons = {node.name: explain_exclusion(relaxed, user, node, catalog, installing=True) for node in nodes}
     if not reasons or not all(reasons.values()):
         return ""
-    return f"No node can run this job: {summarize_reasons(reasons)}. Change its requirements, or add such a node."
+    return f"No node can run this job: {summarize_reasons(reasons)}. {get_advice(spec)}"
+
+
+def get_advice(spec: JobSpec) -> str:
+    """Return what a user can do about a job that no node can run."""
+    if spec.model is None:
+        return "Change its requirements, or add such a node."
+    return f"Run `mesh models list {spec.command}`. `mesh models plan` shows whether several nodes can share a model."
 
 
 def summarize_reasons(reasons: Mapping[str, str]) -> str:

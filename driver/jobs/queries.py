@@ -46,6 +46,11 @@ def get_spec(connection: sa.Connection, job: str) -> JobSpec | None:
     return None if text is None else msgspec.json.decode(text, type=JobSpec)
 
 
+def list_by_kind(connection: sa.Connection, kind: str) -> list[str]:
+    """Return the IDs of all jobs of one `JobInfo.kind`."""
+    return list(connection.execute(sa.select(jobs.c.id).where(jobs.c.kind == kind)).scalars())
+
+
 def list_expired(connection: sa.Connection, finished_before: float) -> list[str]:
     """Return the IDs of the jobs that finished before a time, in seconds since the epoch."""
     return list(connection.execute(sa.select(jobs.c.id).where(jobs.c.finished_at < finished_before)).scalars())

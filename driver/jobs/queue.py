@@ -15,12 +15,14 @@ import msgspec
 import sqlalchemy as sa
 
 from computemesh.driver.jobs import credits as ledger
-from computemesh.driver.jobs.model import ActiveJob, Lease
+from computemesh.driver.jobs.model import ActiveJob, Lease, Payment
+from computemesh.driver.jobs.model_usage import record_usage
 from computemesh.driver.jobs.queries import decode_files, get_counts
 from computemesh.driver.state.schema import job_files, job_logs, job_tasks, jobs
 from computemesh.driver.state.store import StateStore, insert_missing
 from computemesh.exceptions import RequestRejectedError
 from computemesh.models.batch import CancelSummary, JobFile, JobRequest, JobSpec, TaskCounts, TaskState
+from computemesh.models.inference import REQUEST_KIND, Answer, ModelUsage
 from computemesh.protocol.batch import Outcome, StartTask, TaskFinished
 from computemesh.storage.content import hash_content
 from computemesh.utils.formatting import format_size
@@ -34,6 +36,8 @@ SHORT_ERROR_LENGTH = 300
 """Characters of a task's error that are stored even if its user has no room left."""
 INSERT_BATCH_SIZE = 5000
 _UNFINISHED = (TaskState.PENDING, TaskState.RUNNING)
+_UNCOUNTED = (Outcome.INTERRUPTED, Outcome.REJECTED, Outcome.DENIED)
+"""The outcomes that use none of a task's attempts."""
 _RETRIABLE = (TaskState.FAILED, TaskState.CANCELLED)
 
 # These statements run for every task. Building one takes longer than running it.
@@ -60,7 +64,7 @@ _SELECT_COSTS = sa.select(
 
 @dataclass
 class QueueState:
-    """The unfinished jobs, oldest first, and their leases. Both are keyed by ID."""
+    """The unfinished jobs and their leases, by ID. Interactive jobs come first, and then the oldest ones."""
 
     jobs: dict[str, ActiveJob] = field(default_factory=dict)
     leases: dict[str, Lease] = field(default_factory=dict)
@@ -169,7 +173,7 @@ class Transaction:
             "id": job,
             "user": user,
             "name": request.name,
-            "kind": spec.executor,
+            "kind": REQUEST_KIND if spec.interactive else spec.executor,
             "description": request.description,
             "idempotency_key": request.idempotency_key or None,
             "digest": _hash_request(request) if request.idempotency_key else "",
@@ -193,6 +197,8 @@ class Transaction:
             self.connection.execute(insert, rows)
         self._keep_files(job, request.iterate_inputs())
         self._save(_load_job(self.connection, job), size)
+        if spec.interactive:
+            self.state.jobs = _sort_jobs(self.state.jobs)
         return job
 
     def get_cost_range(self, job: str) -> tuple[float, float]:
@@ -220,6 +226,7 @@ class Transaction:
             slots=job.spec.slots,
             payload=row.payload,
             inputs=decode_files(row.inputs),
+            spec=None if job.spec.model is None else job.spec,
         )
 
     def append_log(self, node: str, lease_id: str, text: str) -> None:
@@ -265,7 +272,7 @@ class Transaction:
             error_text = error_text[:SHORT_ERROR_LENGTH] + "…"
         if notice := _describe_end(report.outcome, state, task.attempts + 1, error_text):
             self.append_log(node, lease.id, notice)
-        if report.outcome in (Outcome.INTERRUPTED, Outcome.REJECTED):
+        if report.outcome in _UNCOUNTED:
             self._update_task(lease, state=state, lease=None, node="", started_at=None)
         else:
             values = {"result": report.result.decode(), "error": error_text, "outputs": outputs}
@@ -276,13 +283,20 @@ class Transaction:
         del self.state.leases[lease.id]
         job = self.state.jobs[lease.job]
         if state is TaskState.SUCCEEDED:
-            ledger.pay(self.connection, user, job.id, lease.index, task.price, task.payout, owner)
             job = replace(job, seconds_per_unit=report.seconds * speed / lease.cost)
+            if job.spec.interactive:
+                job = replace(job, payments=(*job.payments, Payment(lease.index, task.price, task.payout, owner)))
+            else:
+                ledger.pay(self.connection, user, job.id, lease.index, task.price, task.payout, owner)
         elif state is TaskState.FAILED:
             ledger.refund(self.connection, user, job.id, lease.index, task.price)
         else:
             job = replace(job, pending_cost=job.pending_cost + lease.cost)
         self._save(replace(job, counts=_move(job.counts, TaskState.RUNNING, state)), size + len(error_text))
+        if job.spec.model is not None and state.finished:
+            record_usage(self.connection, _measure_usage(job, node, report))
+        if report.outcome is Outcome.DENIED or (job.spec.interactive and state is TaskState.FAILED):
+            self.cancel(job.id, error_text or f"The task failed on {node}.")
         return True
 
     def cancel(self, job_id: str, error: str = "") -> CancelSummary:
@@ -301,6 +315,8 @@ class Transaction:
             _move(before, TaskState.PENDING, state, before.pending), TaskState.RUNNING, state, before.running
         )
         self._save(replace(job, counts=counts, pending_cost=0.0))
+        if job.spec.model is not None and (failed := counts.failed - before.failed):
+            record_usage(self.connection, ModelUsage(job.spec.command, job.user, failed=failed))
         return CancelSummary(before.pending, before.running, before.finished)
 
     def retry(self, job_id: str) -> int:
@@ -345,7 +361,20 @@ class Transaction:
             self.connection.execute(_UPDATE_JOB, values | asdict(job.counts))
             if finished_at is not None:
                 self.finished.append(self.state.jobs.pop(job_id))
+                if job.spec.interactive:
+                    self._settle(job)
         self._added.clear()
+
+    def _settle(self, job: ActiveJob) -> None:
+        """Pay for the succeeded tasks of an interactive job. Refund them if its client gets no answer."""
+        if job.counts.state is TaskState.SUCCEEDED:
+            for item in job.payments:
+                ledger.pay(self.connection, job.user, job.id, item.task, item.price, item.payout, item.owner)
+        elif job.counts.succeeded:
+            query = sa.select(sa.func.sum(_tasks.price)).where(
+                _tasks.job == job.id, _tasks.state == TaskState.SUCCEEDED
+            )
+            ledger.refund(self.connection, job.user, job.id, None, int(self.connection.execute(query).scalar() or 0))
 
     def _save(self, job: ActiveJob, added: int = 0) -> None:
         self.state.jobs[job.id] = job
@@ -391,12 +420,20 @@ def decide_state(outcome: Outcome, attempts: int, retries: int) -> TaskState:
     if outcome is Outcome.SUCCEEDED:
         return TaskState.SUCCEEDED
     counted = outcome in (Outcome.FAILED, Outcome.OWNER_TIMEOUT)
-    return TaskState.FAILED if counted and attempts >= retries else TaskState.PENDING
+    return TaskState.FAILED if outcome is Outcome.INVALID or (counted and attempts >= retries) else TaskState.PENDING
+
+
+def _measure_usage(job: ActiveJob, node: str, report: TaskFinished) -> ModelUsage:
+    if report.outcome is not Outcome.SUCCEEDED:
+        return ModelUsage(job.spec.command, job.user, node, failed=1)
+    answer = msgspec.json.decode(report.result, type=Answer)
+    counts = (answer.prompt_tokens, answer.completion_tokens, answer.generation_seconds)
+    return ModelUsage(job.spec.command, job.user, node, 1, 0, *counts)
 
 
 def _describe_end(outcome: Outcome, state: TaskState, attempt: int, error: str) -> str:
     reason = error.partition("\n")[0]
-    if outcome is Outcome.SUCCEEDED:
+    if outcome in (Outcome.SUCCEEDED, Outcome.DENIED):
         return ""
     if outcome in (Outcome.INTERRUPTED, Outcome.REJECTED):
         return f"[The task was requeued. {reason}]\n"
@@ -409,7 +446,8 @@ def _move(counts: TaskCounts, source: TaskState, destination: TaskState, number:
 
 
 def _hash_request(request: JobRequest) -> str:
-    return hash_content(msgspec.json.encode((request.name, request.spec, request.tasks), order="deterministic"))
+    spec = msgspec.structs.replace(request.spec, model=None)  # The driver adds these settings.
+    return hash_content(msgspec.json.encode((request.name, spec, request.tasks), order="deterministic"))
 
 
 def _encode_files(files: Sequence[JobFile]) -> str:
@@ -417,7 +455,7 @@ def _encode_files(files: Sequence[JobFile]) -> str:
 
 
 def _sort_jobs(active: Mapping[str, ActiveJob]) -> dict[str, ActiveJob]:
-    return {job.id: job for job in sorted(active.values(), key=lambda job: job.number)}
+    return {job.id: job for job in sorted(active.values(), key=lambda job: (not job.spec.interactive, job.number))}
 
 
 def _load_job(connection: sa.Connection, job_id: str) -> ActiveJob:

@@ -16,7 +16,7 @@ from computemesh import config
 from computemesh.driver.allocation.quotas import get_quotas
 from computemesh.driver.environments.wheels import WheelStore
 from computemesh.driver.jobs import credits as ledger
-from computemesh.driver.jobs import placement, queries
+from computemesh.driver.jobs import model_usage, placement, queries
 from computemesh.driver.jobs.dispatcher import Dispatcher
 from computemesh.driver.jobs.files import JobFileStore
 from computemesh.driver.jobs.queue import Transaction
@@ -27,6 +27,7 @@ from computemesh.environments.compatibility import validate_environment
 from computemesh.exceptions import InvalidJobError, RequestRejectedError
 from computemesh.models.batch import (
     CancelSummary,
+    ExecutorKind,
     JobInfo,
     JobRequest,
     JobSpec,
@@ -36,6 +37,7 @@ from computemesh.models.batch import (
     validate_request,
 )
 from computemesh.models.credits import CreditAccount, CreditSettings, CreditSummary
+from computemesh.placement.filters import unschedulable_reasons
 from computemesh.security.certificates import Peer, Role
 from computemesh.storage.content import MIN_CHARGED_SIZE
 from computemesh.utils.formatting import format_count
@@ -79,7 +81,9 @@ class JobService:
     ) -> None:
         self.dispatcher, self.files = dispatcher, files
         self._queue, self._wheels, self._nodes, self._events = dispatcher.queue, wheels, nodes, events
+        self._catalog = dispatcher.shares.catalog
         self._retention = config.get_seconds("jobs.retention")
+        self._usage_retention = config.get_seconds("savings.retention")
         self._submission_lock = asyncio.Lock()  # bounds the memory of decoded requests
 
     async def read(self, query: Callable[[sa.Connection], T]) -> T:
@@ -97,6 +101,9 @@ class JobService:
             request, costs = await asyncio.to_thread(decode_request, body)
             if job := await self.dispatcher.update(lambda transaction: transaction.find_duplicate(user, request)):
                 return Submission(await self._describe(user, job))
+            if request.spec.executor is ExecutorKind.MODEL:  # This is the first check of the allowlist.
+                spec = msgspec.structs.replace(request.spec, model=self._catalog.resolve(request.spec.command))
+                request = msgspec.structs.replace(request, spec=spec)
             self._check_satisfiable(user, request.spec)
             sizes = {file.sha256: file.size for file in request.iterate_inputs()}
             if (missing := await self._find_missing(user, request.spec, sizes)) != MissingFiles():
@@ -139,6 +146,10 @@ class JobService:
     async def retry(self, job: JobInfo) -> int:
         """Requeue the failed and cancelled tasks of a job, and return their number."""
         spec = await self.get_spec(job)
+        if spec.interactive:
+            raise RequestRejectedError(f"{job.id} is a single request, which cannot be retried. Send it again.", 409)
+        if spec.model is not None and (error := self._catalog.explain_withdrawal(spec.command, spec.model)):
+            raise RequestRejectedError(error, 410)
         self._check_satisfiable(job.user, spec)
         if spec.environment is not None and self._wheels.missing(job.user, spec.environment):
             raise RequestRejectedError(f"The driver no longer has the packages of {job.id}. Submit it again.", 410)
@@ -167,6 +178,8 @@ class JobService:
             await self.dispatcher.update(partial(Transaction.remove, job_id=job))
         for user in self._queue.state.sizes:
             self.files.prune(user, time.time() - UNUSED_FILE_LIFETIME)
+        before = time.time() - self._usage_retention
+        await self.dispatcher.update(lambda transaction: model_usage.prune_usage(transaction.connection, before))
 
     def describe_node(self, node: str) -> list[RunningTask]:
         """Return the tasks that run on a node."""
@@ -220,9 +233,24 @@ class JobService:
         self._events.record("credits-granted", f"{user} was granted {amount} credits", account=user, user=user)
         return account
 
+    def check_available(self, user: str, spec: JobSpec) -> None:
+        """Raise `RequestRejectedError` unless a node that is being shared now can run a job."""
+        reasons = {}
+        for node in self._nodes.refresh() if self._nodes.dirty else self._nodes.cached:
+            unavailable = next(iter(unschedulable_reasons(node, self._nodes.limits)), "")
+            if not (reason := unavailable or placement.explain_exclusion(spec, user, node, self._catalog)):
+                break
+            reasons[node.name] = reason
+        else:
+            self._check_satisfiable(user, spec)
+            summary = placement.summarize_reasons(reasons) or "the mesh has no nodes"
+            raise RequestRejectedError(f"No node can run {spec.command} now: {summary}. Try again later.", 503)
+        if problem := placement.explain_quota(spec, get_quotas(self._events.state).get(user)):
+            raise RequestRejectedError(problem, 422)
+
     def _check_satisfiable(self, user: str, spec: JobSpec) -> None:
         nodes = [node for node in self._nodes.get_all() if self._events.state.nodes[node.name].info is not None]
-        problem = placement.explain_unsatisfiable(spec, user, nodes, self._nodes.rule_pools)
+        problem = placement.explain_unsatisfiable(spec, user, nodes, self._nodes.rule_pools, self._catalog)
         if problem := problem or placement.explain_quota(spec, get_quotas(self._events.state).get(user)):
             raise RequestRejectedError(problem, 422)
 

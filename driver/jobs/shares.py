@@ -9,9 +9,12 @@ from dataclasses import dataclass
 
 from computemesh.driver.allocation.ledger import MAX_GROUPS
 from computemesh.driver.allocation.model import Assignment, ClusterClaim, NodeOffer, Resources, get_batch_claim_id
+from computemesh.driver.catalog.catalog import Catalog
 from computemesh.driver.jobs import placement
 from computemesh.driver.jobs.model import ActiveJob
+from computemesh.driver.jobs.model_capacity import ModelCapacity
 from computemesh.driver.jobs.queue import JobQueue
+from computemesh.models.batch import JobSpec
 from computemesh.models.clusters import ClusterOptions
 from computemesh.models.node import Health, Node
 from computemesh.placement.filters import EligibilityLimits, unschedulable_reasons
@@ -20,6 +23,8 @@ EXCLUSION_TIMEOUT = 300.0
 """Seconds before a node that could not run a job is tried again."""
 MAX_REJECTIONS = 3
 """After this many nodes have rejected a job, it no longer waits for the nodes that their owners are using."""
+LOADED_MODEL_WAIT = 2.0
+"""Seconds for which a new job waits for a slot on a node that has its model loaded."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,8 +38,10 @@ class Exclusion:
 class JobShares:
     """The demand and the grants of batch jobs. Updates replace the attributes, so other threads can read them."""
 
-    def __init__(self, queue: JobQueue, on_round: Callable[[], None]) -> None:
-        self._queue, self._on_round = queue, on_round
+    def __init__(self, queue: JobQueue, catalog: Catalog, on_round: Callable[[], None]) -> None:
+        self._queue, self.catalog, self._on_round = queue, catalog, on_round
+        self._first_seen: Mapping[str, float] = {}
+        """By job, the monotonic time of its first round."""
         # After a restart of the driver, running tasks keep their slots. The next round adds their memory and GPUs.
         self.grants: Mapping[str, Mapping[str, Resources]] = {
             user: {node: (slots, 0, 0) for node, slots in nodes.items()} for user, nodes in self.count_slots().items()
@@ -97,7 +104,13 @@ class JobShares:
         """Return one claim for each user, and update `eligible` and `usage`. This can run in a thread."""
         state, slots = self._queue.state, {offer.name: offer.slots for offer in offers}
         offered = [node for node in nodes if node.name in slots]
-        running = Counter(lease.job for lease in state.leases.values() if lease.node in slots)
+        running, models = defaultdict[str, list[str]](list), ModelCapacity(self.catalog)
+        for lease in state.leases.values():
+            if lease.node in slots:
+                running[lease.job].append(lease.node)
+                models.add(state.jobs[lease.job], lease.node)
+        now = time.monotonic()
+        self._first_seen = {job: self._first_seen.get(job, now) for job in state.jobs}
         jobs: defaultdict[str, list[ActiveJob]] = defaultdict(list)
         for job in state.jobs.values():
             jobs[job.user].append(job)
@@ -109,18 +122,23 @@ class JobShares:
             if node.info.batch and 0 < (node.info.batch.max_tasks or 0) <= tasks[node.name]
         }
         for user, own in jobs.items():
-            eligible |= _find_eligible(own, offered)
+            eligible |= _find_eligible(own, offered, self.catalog)
             held = {node: granted[0] for node, granted in self.grants.get(user, {}).items() if node in slots}
             # The allocator does not know the nodes' task caps. Waiting jobs also ask for the slots that a cap blocks.
             blocked = sum(max(0, held[node] - busy.get(user, Counter())[node]) for node in full.intersection(held))
-            wanted = [
-                (
-                    job.spec,
-                    job.counts.pending + running[job.id] + (blocked // job.spec.slots if job.counts.pending else 0),
-                    eligible[job.id].difference(self.exclusions.get(job.id, ())),
-                )
-                for job in own
-            ]
+            wanted: list[tuple[JobSpec, int, frozenset[str]]] = []
+            for job in own:
+                usable = eligible[job.id].difference(self.exclusions.get(job.id, ()))
+                pending = job.counts.pending + blocked // job.spec.slots if job.counts.pending else 0
+                if job.spec.model is None:
+                    wanted.append((job.spec, pending + len(running[job.id]), usable))
+                    continue
+                if now - self._first_seen[job.id] < LOADED_MODEL_WAIT and (loaded := models.select_loaded(job, usable)):
+                    eligible[job.id] = usable = loaded
+                # The allocator does not know the engines' limits either. If all are full, the job needs any slot to
+                # get a turn.
+                free = frozenset(filter(models.count_free, usable)) or usable.difference(running[job.id])
+                wanted += [(job.spec, len(running[job.id]), frozenset(running[job.id])), (job.spec, pending, free)]
             demand = placement.build_demand(wanted, slots)
             claim_id, options = get_batch_claim_id(user), ClusterOptions()
             claims.append(
@@ -145,12 +163,19 @@ class JobShares:
         self._on_round()
 
     def explain_failure(self, job: ActiveJob, nodes: Sequence[Node], limits: EligibilityLimits) -> str:
-        """Return an error if nodes have rejected a job that makes no progress, and it awaits no other node."""
+        """Return an error if nodes have rejected a job that makes no progress, and it awaits no other node.
+
+        A job also fails when an administrator withdraws its model.
+        """
+        if job.spec.model is not None and (error := self.catalog.explain_withdrawal(job.spec.command, job.spec.model)):
+            return error
         rejections = self.exclusions.get(job.id)
         if not rejections or job.counts.running or job.counts.succeeded > self._succeeded.get(job.id, 0):
             return ""
         for node in nodes:
-            untried = node.name not in rejections and not placement.explain_exclusion(job.spec, job.user, node)
+            untried = node.name not in rejections and not placement.explain_exclusion(
+                job.spec, job.user, node, self.catalog
+            )
             # A job that has worked before waits for any node that could continue it.
             awaited = job.counts.succeeded or (len(rejections) < MAX_REJECTIONS and node.health is not Health.DEAD)
             if untried and (awaited or not unschedulable_reasons(node, limits)):
@@ -158,14 +183,16 @@ class JobShares:
         name, exclusion = next(iter(rejections.items()))
         return f"No node could run the job. On {name}: {exclusion.reason}"
 
-    def explain_waiting(self, job: ActiveJob, nodes: Sequence[Node], limits: EligibilityLimits, is_new: bool) -> str:
+    def explain_waiting(
+        self, job: ActiveJob, nodes: Sequence[Node], limits: EligibilityLimits, is_new: bool = False
+    ) -> str:
         """Return why a job with pending tasks has no running task. A new job may only wait for the allocator."""
         if not nodes:
             return "The mesh has no nodes. Add one with `mesh join`."
         excluded = {name: f"failed ({item.reason:.200})" for name, item in self.exclusions.get(job.id, {}).items()}
         reasons = {
             node.name: excluded.get(node.name)
-            or placement.explain_exclusion(job.spec, job.user, node)
+            or placement.explain_exclusion(job.spec, job.user, node, self.catalog)
             or next(iter(unschedulable_reasons(node, limits)), "")
             for node in nodes
         }
@@ -173,14 +200,15 @@ class JobShares:
             return f"No node can run the job now: {placement.summarize_reasons(reasons)}."
         for other in self._queue.state.jobs.values():
             competes = not self.eligible.get(job.id, frozenset()).isdisjoint(self.eligible.get(other.id, ()))
-            if other.user == job.user and other.number < job.number and other.counts.running and competes:
+            precedes = other.user == job.user and other.number < job.number and not job.spec.interactive
+            if precedes and other.counts.running and competes:
                 return f"Your older job {other.id} runs first."
         if self.max_slots.get(job.user, job.spec.slots) < job.spec.slots:
             return "Your quota has too few free slots for a task. See `mesh quota` and `mesh clusters list`."
         return "" if is_new else "The job is waiting for free slots."
 
 
-def _find_eligible(jobs: Sequence[ActiveJob], nodes: Sequence[Node]) -> dict[str, frozenset[str]]:
+def _find_eligible(jobs: Sequence[ActiveJob], nodes: Sequence[Node], catalog: Catalog) -> dict[str, frozenset[str]]:
     """Return the nodes for each job of one user. Jobs beyond `MAX_GROUPS` kinds wait for the older ones."""
     by_key: dict[object, frozenset[str]] = {}
     eligible = {}
@@ -188,7 +216,7 @@ def _find_eligible(jobs: Sequence[ActiveJob], nodes: Sequence[Node]) -> dict[str
         key = placement.get_placement_key(job.spec)
         if key not in by_key and len(by_key) < MAX_GROUPS:
             by_key[key] = frozenset(
-                node.name for node in nodes if not placement.explain_exclusion(job.spec, job.user, node)
+                node.name for node in nodes if not placement.explain_exclusion(job.spec, job.user, node, catalog)
             )
         eligible[job.id] = by_key.get(key, frozenset())
     return eligible

@@ -27,7 +27,7 @@ DRIVER_EVENTS = frozenset({
     "task-stopped", "task-killed", "task-paused", "task-throttled", "task-resumed", "migration-requested",
     "upgrade-started", "upgrade-finished", "upgrade-declined", "upgrade-failed",
     "job-submitted", "job-cancelled", "job-retried", "job-finished", "job-removed",
-    "credits-configured", "credits-granted",
+    "credits-configured", "credits-granted", "model-added", "model-removed", "model-allowed", "model-forbidden",
 })
 SECURITY_EVENTS = frozenset({"certificate-rejected", "connection-rejected"})
 RETIRED_KINDS = frozenset({"operation-rejected", "pickle-rejected"})

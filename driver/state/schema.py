@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from sqlalchemy import BigInteger, Boolean, Column, Double, Index, Integer, MetaData, String, Table, Text
 
-REVISION = "0002"
+REVISION = "0003"
 """The Alembic revision that these tables correspond to."""
 
 SERIAL = BigInteger().with_variant(Integer, "sqlite")
@@ -190,5 +190,27 @@ credit_accounts = Table(
     Column("balance", BigInteger, nullable=False),
     Column("spent", BigInteger, nullable=False),
     Column("earned", BigInteger, nullable=False),
+    sqlite_with_rowid=False,
+)
+
+models = Table(
+    "models",
+    metadata,
+    Column("name", Text, primary_key=True),
+    Column("entry", Text, nullable=False),  # JSON
+)
+
+model_usage = Table(
+    "model_usage",
+    metadata,
+    Column("hour", BigInteger, primary_key=True),
+    Column("model", Text, primary_key=True),
+    Column("user", Text, primary_key=True),
+    Column("node", Text, primary_key=True),
+    Column("succeeded", BigInteger, nullable=False),
+    Column("failed", BigInteger, nullable=False),
+    Column("prompt_tokens", BigInteger, nullable=False),
+    Column("completion_tokens", BigInteger, nullable=False),
+    Column("generation_seconds", Double, nullable=False),
     sqlite_with_rowid=False,
 )

@@ -29,10 +29,12 @@ from computemesh.node_agent.allocations.slots import (
 from computemesh.node_agent.batch.files import DriverTransfers
 from computemesh.node_agent.batch.job import NodeServices
 from computemesh.node_agent.batch.manager import BatchHooks, BatchManager
+from computemesh.node_agent.inference.manager import ModelManager
 from computemesh.node_agent.logs import OutputLog
 from computemesh.node_agent.resources.manager import ResourceManager
 from computemesh.node_agent.worker.supervisor import WorkerHooks, WorkerSupervisor
 from computemesh.node_agent.workspace.support import WorkspaceSupport
+from computemesh.policy.model import Policy
 from computemesh.protocol.agent import ConfigureAllocation, LibraryReport, SetAllocations
 from computemesh.protocol.base import NodeEvent
 from computemesh.protocol.worker import SetTaskDefaults
@@ -84,11 +86,9 @@ class AllocationManager:
         self.builder = EnvironmentBuilder(environments, self._builds, hooks.fetch_wheel)
         self.library = LibraryManager(self.builder, resources.enabled, self, hooks.report_library)
         transfers = DriverTransfers(batch_hooks.get_identity, resources)
-        self.batch = BatchManager(
-            NodeServices(resources, sandboxes, self.builder, transfers, cuda, batch_hooks.images),
-            batch_hooks,
-            self.update,
-        )
+        services = NodeServices(resources, sandboxes, self.builder, transfers, cuda, batch_hooks.images)
+        self.models = ModelManager(services, batch_hooks.models, batch_hooks.send, self._count_engine_slots)
+        self.batch = BatchManager(services, batch_hooks, self.models, self.update)
         self.accepts_new = True
         """Whether new allocations are created. This is false during an eviction."""
         self._active: dict[str, Allocation] = {}
@@ -175,6 +175,11 @@ class AllocationManager:
                 self._remove(allocation, retire=False)
         self.update()
 
+    def apply_model_policy(self, policy: Policy) -> None:
+        """Apply the owner's limits for language models, and requeue the requests to excluded ones."""
+        self.models.apply_policy(policy)
+        self.batch.interrupt_models("The node's policy no longer allows the model.", keep=self.models.is_allowed)
+
     def update(self) -> None:
         """Hand over free slots, preempt tasks that have exceeded the grace period, and report changes."""
         capacity, now = self._resources.capacity.cpu.threads, time.monotonic()
@@ -200,6 +205,7 @@ class AllocationManager:
                 allocations[key].preempt()
         self._update_batch_claim()
         self._builds.update_slots()
+        self.models.update_slots()
         self.library.update()
         self._report_changes()
 
@@ -214,6 +220,9 @@ class AllocationManager:
             allocation.supervisor.suspend()
         self._resources.suspend()
         self._update_batch_claim()
+        # A suspended model would keep its memory, and a waiting client would get no answer.
+        self.batch.interrupt_models("The node's owner needs the machine.")
+        self.models.unload()
         self.library.update()
 
     async def finish_suspend(self) -> None:
@@ -225,6 +234,7 @@ class AllocationManager:
         self._resources.resume()
         for allocation in self:
             allocation.supervisor.resume()
+        self.models.notify()
         self._update_batch_claim()
         self.library.update()
 
@@ -255,6 +265,7 @@ class AllocationManager:
             task.cancel()
         await asyncio.gather(*self._tasks.values(), return_exceptions=True)
         await self.batch.close("The node left the mesh.")
+        await self.models.close()
         await self.builder.close()
 
     def _update_batch_claim(self) -> None:
@@ -266,6 +277,11 @@ class AllocationManager:
     def _count_build_slots(self, user: str) -> int:
         holders: list[SlotHolder] = [*self, *self.batch.allocations.values()]
         return self._resources.capacity.cpu.threads - sum(item.granted for item in holders if item.user != user)
+
+    def _count_engine_slots(self) -> int:
+        """Return the slots that no other work uses. An engine also computes on those that no request occupies."""
+        commands = sum(attempt.task.slots for attempt in self.batch.attempts if attempt.task.spec is None)
+        return max(1, self._resources.capacity.cpu.threads - commands - sum(item.occupied_slots for item in self))
 
     def _create(self, message: ConfigureAllocation) -> None:
         tree = self._resources.add_tree(message.user, self._sandboxes.create(message.user))

@@ -112,6 +112,7 @@ class PolicyEnforcer:
         self._advertise(connection.info)
         self._resources.set_bandwidth_limit(controller.policy.network_rate)
         self._allocations.apply_policy(self.task_allowlist, controller.policy.migratable)
+        self._allocations.apply_model_policy(controller.policy)
         if state is self.state:
             return
         self.state, self._allocations.accepts_new = state, state is not HarvestState.EVICTING

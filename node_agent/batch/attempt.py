@@ -7,6 +7,7 @@ import logging
 import math
 import signal
 import time
+from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Protocol
@@ -37,6 +38,8 @@ QUOTED_LINES, QUOTED_SIZE = 10, 2000
 class OwnerTimeoutError(TaskFailedError):
     """A task has reached the time limit of the node's owner."""
 
+    outcome = Outcome.OWNER_TIMEOUT
+
 
 class AttemptHost(Protocol):
     """The node's current settings, and its connection."""
@@ -55,11 +58,11 @@ class AttemptHost(Protocol):
         """Return the environment variables that select a task's devices."""
 
 
-class Attempt:
-    """One lease. Cancelling `run` kills the task."""
+class Attempt(ABC):
+    """One lease. Cancelling `run` ends the task."""
 
-    def __init__(self, task: StartTask, job: LocalJob, host: AttemptHost) -> None:
-        self.task, self.job, self._host = task, job, host
+    def __init__(self, task: StartTask, host: AttemptHost) -> None:
+        self.task, self._host = task, host
         self.pid: int | None = None
         """The root of the task's process tree, once it runs."""
         self.image = ""
@@ -75,13 +78,12 @@ class Attempt:
             return self.build_report(Outcome.SUCCEEDED, result=await self._run())
         except TaskFailedError as error:
             quoted = "\n".join(self._tail.rstrip().splitlines()[-QUOTED_LINES:])
-            outcome = Outcome.OWNER_TIMEOUT if isinstance(error, OwnerTimeoutError) else Outcome.FAILED
-            return self.build_report(outcome, f"{error}\n{quoted}".rstrip())
+            return self.build_report(error.outcome, f"{error}\n{quoted}".rstrip())
         except Exception as error:  # One job must not stop the agent.
             if isinstance(error, RequestRejectedError) and error.status == NO_LEASE_STATUS:
                 return self.build_report(Outcome.INTERRUPTED, str(error))
             expected = isinstance(error, ComputeMeshError | OSError)
-            logger.warning("Cannot run %s of %s: %s", self.job.id, self.job.user, error, exc_info=not expected)
+            logger.warning("Cannot run %s of %s: %s", self.task.job, self.task.user, error, exc_info=not expected)
             return self.build_report(Outcome.REJECTED, str(error) or type(error).__name__)
 
     def build_report(self, outcome: Outcome, error: str = "", result: str = "") -> TaskFinished:
@@ -97,6 +99,18 @@ class Attempt:
             seconds=self._seconds,
             outputs=tuple(self._outputs),
         )
+
+    @abstractmethod
+    async def _run(self) -> str:
+        """Return the task's result as JSON text. Any error except `TaskFailedError` is a fault of this node."""
+
+
+class CommandAttempt(Attempt):
+    """An attempt that runs a command in a sandbox of its job."""
+
+    def __init__(self, task: StartTask, job: LocalJob, host: AttemptHost) -> None:
+        super().__init__(task, host)
+        self.job = job
 
     async def _run(self) -> str:
         job = self.job

@@ -11,10 +11,13 @@ from typing import Protocol
 import msgspec
 
 from computemesh.models.batch import SQL_OUTPUT, ExecutorKind, JobSpec, is_json
+from computemesh.protocol.batch import Outcome
 
 
 class TaskFailedError(Exception):
     """An attempt has failed because of the task, and not because of the node."""
+
+    outcome = Outcome.FAILED
 
 
 class Executor(Protocol):

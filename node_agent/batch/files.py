@@ -59,8 +59,24 @@ class DriverTransfers:
 
     async def download(self, job: str, sha256: str, destination: Path) -> None:
         """Download an input file."""
-        path = f"/v1/jobs/{job}/files/{sha256}"
-        await self._run(lambda identity, pace: download_file(identity, path, sha256, destination, pace))
+        await self.download_from(f"/v1/jobs/{job}/files", sha256, destination)
+
+    async def download_from(
+        self, collection: str, sha256: str, destination: Path, progress: Callable[[int], None] = lambda size: None
+    ) -> None:
+        """Download the file ``collection/sha256``. A thread calls `progress` with the bytes received so far."""
+
+        def receive(identity: Identity, pace: Callable[[int], None]) -> None:
+            received = 0
+
+            def count(size: int) -> None:
+                nonlocal received
+                progress(received := received + size)
+                pace(size)
+
+            download_file(identity, f"{collection}/{sha256}", sha256, destination, count)
+
+        await self._run(receive)
 
     async def upload(
         self, job: str, root: Path, directory: str, names: Sequence[str], owner: int | None
@@ -98,7 +114,7 @@ class DriverTransfers:
         cancelled = threading.Event()
 
         def pace(size: int) -> None:
-            delay = self._reserve_bandwidth(size)
+            delay = self.reserve_bandwidth(size)
             while not cancelled.wait(delay):
                 if self._resources.enabled.is_set():
                     return
@@ -114,7 +130,7 @@ class DriverTransfers:
         finally:
             cancelled.set()
 
-    def _reserve_bandwidth(self, size: int) -> float:
+    def reserve_bandwidth(self, size: int) -> float:
         """Return the seconds to wait after transferring `size` bytes."""
         if (rate := self._resources.bandwidth.rate) == math.inf:
             return 0.0

@@ -10,13 +10,14 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from computemesh.exceptions import ComputeMeshError
-from computemesh.models.batch import JobSpec
+from computemesh.models.batch import ExecutorKind, JobSpec
 from computemesh.models.node import ALLOW_ALL_TASKS, BatchSupport, NodeInfo, TaskAllowlist
-from computemesh.node_agent.batch.attempt import Attempt
-from computemesh.node_agent.batch.executors import EXECUTORS
+from computemesh.node_agent.batch.attempt import Attempt, CommandAttempt
 from computemesh.node_agent.batch.files import InputCache
 from computemesh.node_agent.batch.job import LocalJob, NodeServices
 from computemesh.node_agent.batch.podman import explain_missing_programs
+from computemesh.node_agent.inference.attempt import ModelAttempt
+from computemesh.node_agent.inference.manager import ModelManager
 from computemesh.placement.filters import allowlist_violation, container_violation
 from computemesh.policy.model import Policy
 from computemesh.protocol.base import Message
@@ -44,6 +45,7 @@ class BatchHooks:
     get_info: Callable[[], NodeInfo]  # Returns the inventory under the current policy.
     get_identity: Callable[[], Identity]
     images: Path  # The directory for container images.
+    models: Path  # The directory for language models.
 
 
 class BatchAllocation:
@@ -88,8 +90,10 @@ class BatchAllocation:
 class BatchManager:
     """The batch tasks on this node. `on_change` is called when slots have become free."""
 
-    def __init__(self, services: NodeServices, hooks: BatchHooks, on_change: Callable[[], None]) -> None:
-        self._services, self._hooks, self._on_change = services, hooks, on_change
+    def __init__(
+        self, services: NodeServices, hooks: BatchHooks, models: ModelManager, on_change: Callable[[], None]
+    ) -> None:
+        self._services, self._hooks, self._models, self._on_change = services, hooks, models, on_change
         self.send = hooks.send
         self.allocations: dict[str, BatchAllocation] = {}
         """By user."""
@@ -186,6 +190,11 @@ class BatchManager:
             self._remove(lease).cancel()
             self._report(report)
 
+    def interrupt_models(self, reason: str, keep: Callable[[str], bool] = lambda model: False) -> None:
+        """Requeue the model tasks, except those of the models that `keep` accepts."""
+        tasks = [attempt.task for attempt in self.attempts]
+        self.interrupt([task.lease for task in tasks if task.spec is not None and not keep(task.spec.command)], reason)
+
     async def close(self, reason: str) -> None:
         """Requeue all tasks, and wait until their processes and files are gone."""
         self.update_claim(accepting=False)
@@ -222,18 +231,26 @@ class BatchManager:
         return allocation.busy_slots + task.slots <= allocation.slots
 
     def _start(self, task: StartTask) -> None:
+        try:
+            attempt = (
+                CommandAttempt(task, self._open_job(task), self)
+                if task.spec is None
+                else ModelAttempt(task, task.spec, self._models, self)
+            )
+        except OSError as error:
+            self._report(TaskFinished(lease=task.lease, outcome=Outcome.REJECTED, error=str(error).encode()))
+            return
+        self.allocations[task.user].attempts[task.lease] = attempt
+        self._runs[task.lease] = attempt, self._spawn(self._run(attempt))
+
+    def _open_job(self, task: StartTask) -> LocalJob:
         if (timer := self._idle_timers.pop(task.job, None)) is not None:
             timer.cancel()
         if task.job not in self._jobs:
             for other in self._jobs.values():
                 other.retire_idle_runners()
-            try:
-                self._jobs[task.job] = LocalJob(task.job, task.user, self._services, self._list_input_caches)
-            except OSError as error:
-                self._report(TaskFinished(lease=task.lease, outcome=Outcome.REJECTED, error=str(error).encode()))
-                return
-        attempt = self.allocations[task.user].attempts[task.lease] = Attempt(task, self._jobs[task.job], self)
-        self._runs[task.lease] = attempt, self._spawn(self._run(attempt))
+            self._jobs[task.job] = LocalJob(task.job, task.user, self._services, self._list_input_caches)
+        return self._jobs[task.job]
 
     async def _run(self, attempt: Attempt) -> None:
         report = await attempt.run()
@@ -247,12 +264,12 @@ class BatchManager:
 
     def _remove(self, lease: str) -> asyncio.Task[None]:
         attempt, run = self._runs.pop(lease)
-        allocation, job = self.allocations[attempt.task.user], attempt.job
+        allocation, job = self.allocations[attempt.task.user], self._jobs.get(attempt.task.job)
         if allocation.busy_slots > allocation.slots:
             self.notify()
         del allocation.attempts[lease]
         self._gpus.pop(lease, None)
-        if all(other.job is not job for other in self.attempts):
+        if job is not None and all(other.task.job != job.id for other in self.attempts):
             delay = 0.0 if job.broken else JOB_IDLE_TIMEOUT
             self._idle_timers[job.id] = asyncio.get_running_loop().call_later(delay, self._close_job, job.id)
         return run
@@ -275,7 +292,7 @@ def describe_support(policy: Policy) -> BatchSupport:
     max_tasks = None if policy.max_batch_tasks == math.inf else int(policy.max_batch_tasks)
     timeout = None if policy.batch_timeout == math.inf else policy.batch_timeout
     images = tuple(sorted(policy.images)) if policy.images and not explain_missing_programs() else ()
-    return BatchSupport(tuple(map(str, EXECUTORS)), max_tasks, timeout, images, policy.container_network)
+    return BatchSupport(tuple(map(str, ExecutorKind)), max_tasks, timeout, images, policy.container_network)
 
 
 def select_gpus(suitable: Sequence[int], count: float, assigned: Iterable[Sequence[int]]) -> list[int]:

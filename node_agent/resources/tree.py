@@ -141,6 +141,7 @@ class ProcessTree:
         variables: Mapping[str, str] | None = None,
         mounts: launcher.WorkspaceMounts | None = None,
         confined: bool = True,
+        descriptors: Sequence[int] = (),
     ) -> int:
         """Run a command until it exits, then kill its remaining processes and delete its files.
 
@@ -158,6 +159,8 @@ class ProcessTree:
             The workspace to mount at the sandbox's `Sandbox.mounts`.
         confined
             False leaves a trusted command the agent's privileges. The node's limits still apply.
+        descriptors
+            File descriptors that the command inherits.
 
         Returns
         -------
@@ -165,7 +168,7 @@ class ProcessTree:
             The exit code, or the negated number of the signal that killed the command.
         """
         resources, bubblewrap = self.resources, self.sandbox.layer is Layer.BUBBLEWRAP
-        process = await self._spawn(command)
+        process = await self._spawn(command, descriptors)
         communication = None
         try:
             # The launcher waits for its configuration, so no process can start outside the cgroup.
@@ -197,7 +200,7 @@ class ProcessTree:
             self._process, self.suspended = None, False
         return 128 - code if bubblewrap and code > 128 else code  # bubblewrap reports signal N as 128 + N
 
-    async def _spawn(self, command: Sequence[str]) -> Process:
+    async def _spawn(self, command: Sequence[str], descriptors: Sequence[int]) -> Process:
         self.starting, self.reclaimed, self.violations = True, False, 0
         try:
             self._process = await asyncio.create_subprocess_exec(
@@ -207,6 +210,7 @@ class ProcessTree:
                 stderr=PIPE,
                 env={**self.sandbox.environment(os.environ), **self.resources.environment},
                 start_new_session=True,
+                pass_fds=descriptors,
             )
             self.resources.accounting.track(self._process.pid)
         finally:

@@ -6,6 +6,7 @@ import pytest
 
 from computemesh.driver.allocation.allocator import NodeOffer, allocate
 from computemesh.driver.allocation.quotas import Quotas
+from computemesh.driver.catalog.catalog import Catalog
 from computemesh.driver.jobs.shares import JobShares
 from computemesh.models.node import BatchSupport, Health, Node, NodeInfo
 from computemesh.placement.filters import EligibilityLimits
@@ -33,7 +34,7 @@ def test_restart_keeps_grants_of_running_tasks(queue):
     job = submit(queue, "ada", [1, 1])
     with queue.transaction() as transaction:
         transaction.claim(job, "slow"), transaction.claim(job, "slow")
-    shares = JobShares(queue, lambda: None)
+    shares = JobShares(queue, Catalog(), lambda: None)
     run_round(shares, fast=2.0)  # This node reconnects first.
     run_round(shares, fast=2.0, slow=1.0)
     assert shares.grants["ada"].get("slow") == (2, 0, 0)
@@ -41,7 +42,7 @@ def test_restart_keeps_grants_of_running_tasks(queue):
 
 def test_job_fails_if_rejected_again_without_progress(queue, monkeypatch):
     monkeypatch.setattr("computemesh.driver.jobs.shares.EXCLUSION_TIMEOUT", -1.0)
-    job, shares = submit(queue, "ada", [1] * 3), JobShares(queue, lambda: None)
+    job, shares = submit(queue, "ada", [1] * 3), JobShares(queue, Catalog(), lambda: None)
 
     def succeed():
         with queue.transaction() as transaction:
@@ -63,7 +64,7 @@ def test_job_fails_if_rejected_again_without_progress(queue, monkeypatch):
 
 
 def test_tasks_beyond_cap_get_other_nodes(queue):
-    job, shares = submit(queue, "ada", [1, 1]), JobShares(queue, lambda: None)
+    job, shares = submit(queue, "ada", [1, 1]), JobShares(queue, Catalog(), lambda: None)
     for node in ("capped", "other"):
         run_round(shares, capped=2.0, other=1.0)
         assert node in shares.grants["ada"]

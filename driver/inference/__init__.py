@@ -1,0 +1,1 @@
+"""Interactive requests to language models, on top of the job queue."""

@@ -1,0 +1,1 @@
+"""Runs inference engines, installs their models, and answers requests."""
