@@ -146,17 +146,20 @@ class MeshPlugin(SchedulerPlugin):
 
     def _connect_listeners(self) -> None:
         recovery, lifecycle, duplicates = self.recovery, self.lifecycle, self.recovery.duplicates
+        shuffle = self.placement.shuffle
         listeners = SchedulerListeners(
             before_worker_removal=(
                 lifecycle.reattachment.before_worker_removal,  # Needs all attempts of the worker.
                 duplicates.before_worker_removal,  # Promotes duplicates on other workers.
                 lifecycle.migration.before_worker_removal,
                 lifecycle.preemption.before_worker_removal,  # Counts the remaining tasks as failed.
+                *([shuffle.before_worker_removal] if shuffle else []),
             ),
             before_task_finished=(duplicates.drop_if_cancelled, recovery.quorum.hold_result, duplicates.promote_winner),
             before_task_erred=(
                 duplicates.drop_if_cancelled,
                 duplicates.consume_error,
+                *([shuffle.restart_on_error] if shuffle else []),
                 recovery.workspace.prepare_retry,
                 recovery.failures.record_error,
             ),
@@ -300,8 +303,6 @@ class MeshPlugin(SchedulerPlugin):
         runtime = None
         if finish != "memory":
             recovery.history.record_cancellation(key)
-            if finish == "released" and placement.shuffle is not None:
-                placement.shuffle.on_task_released(key)
         elif self.registry.has_nodes:
             runtime = placement.observer.record_runtime(key, details)
             # `transition` records constrained tasks regardless of their runtime.

@@ -58,7 +58,6 @@ SIGNATURES: dict[type, dict[str, str]] = {
     ShuffleSchedulerPlugin: {
         "_calculate_worker_for": "self, spec",
         "_restart_shuffle": "self, id, scheduler, stimulus_id",
-        "barrier": "self, id, run_id, consistent",
     },
     ActiveMemoryManagerExtension: {
         "_find_dropper": "self, ts, candidates, pending_drop",

@@ -67,6 +67,9 @@ FUNCTIONS = {
     "distributed.shuffle._core.barrier_key": "shuffle_id",
     "distributed.shuffle._core.id_from_key": "key",
     "distributed.shuffle._disk.DiskShardsBuffer._write_frames": "self, frames, id",
+    "distributed.shuffle._worker_plugin.ShuffleWorkerPlugin.get_output_partition": (
+        "self, shuffle_id, run_id, partition_id, meta"  # The plugin looks for this module in tracebacks.
+    ),
     "distributed.versions.error_message": "scheduler, workers, source, source_name",
     "distributed.worker._run_task_simple": "task, data, time_delay",
     "distributed.worker.get_client": "address, timeout, resolve_address",
@@ -119,7 +122,6 @@ SCHEDULER_HANDLERS = {
     "request-refresh-who-has": "handle_request_refresh_who_has",
     "reschedule": "_reschedule",
     "restart_workers": "restart_workers",
-    "shuffle_barrier": "barrier",
     "steal-response": "move_task_confirm",
     "task-erred": "handle_task_erred",
     "task-finished": "handle_task_finished",
