@@ -479,8 +479,14 @@ class HelperServer:
     @contextmanager
     def _lock_images(self, name: str) -> Iterator[int]:
         """Lock a task's image directory and yield its descriptor."""
-        with self._image_locks[name], protocol.closing_fd(os.open(self._image_directory(name), os.O_DIRECTORY)) as fd:
-            yield fd
+        with self._image_locks[name]:
+            try:
+                fd = os.open(self._image_directory(name), os.O_DIRECTORY)
+            except FileNotFoundError:
+                # A task can end between two requests of a transfer. The agent then removes its images.
+                raise MigrationError(f"task process {name} has exited") from None
+            with protocol.closing_fd(fd):
+                yield fd
 
 
 def handle_replay(request: ReplaySnapshot, fd: int | None, key: str) -> None:

@@ -27,6 +27,7 @@ from computemesh.node_agent.migration import self_test
 from computemesh.node_agent.migration.container import environment, mounts
 from computemesh.node_agent.migration.container.mounts import kill_orphans
 from computemesh.node_agent.migration.helper.protocol import Operation
+from computemesh.node_agent.migration.transfer import protocol
 from computemesh.node_agent.platforms.linux.namespaces import mount
 from computemesh.node_agent.platforms.processes import get_process_state
 from computemesh.protocol.agent import MigrationResolved, PrepareMigration, StartMigration
@@ -214,6 +215,23 @@ async def test_source_dies_before_handoff(nodes: Pair, moment: str, monkeypatch:
             await in_thread(lambda: [task.read() for _ in iter(int, 1)])
     await target.wait_for_cleanup(task.name)
     assert not [status for status in target.driver_messages if status.phase == "arrived"]
+
+
+async def test_task_exits_during_offer(nodes: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+    source, target = nodes
+    task = await source.start_task(count_steps)
+    send_offer, loop = protocol.send_offer, asyncio.get_running_loop()
+
+    def offer_and_exit(*arguments: Any) -> str:
+        nonce = send_offer(*arguments)
+        os.kill(source.get_pid(task.name), signal.SIGKILL)
+        asyncio.run_coroutine_threadsafe(source.wait_for_cleanup(task.name), loop).result()
+        return nonce
+
+    monkeypatch.setattr(protocol, "send_offer", offer_and_exit)
+    start_migration(source, target, task.name)
+    assert (await source.expect_phase("failed")).text == f"task process {task.name} has exited"
+    await target.wait_for_cleanup(task.name)
 
 
 async def test_source_dies_after_handoff(nodes: Pair) -> None:
