@@ -5,6 +5,7 @@ An `attempt` is one execution of a task. `computemesh.kernel.display.reports.Exe
 
 from __future__ import annotations
 
+import signal
 import time
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -48,6 +49,16 @@ def format_size(nbytes: float) -> str:
 def format_timestamp(seconds: float) -> str:
     """Format a Unix timestamp as a local date and time."""
     return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(seconds))
+
+
+def format_exit(code: int) -> str:
+    """Describe an exit code, or the negated number of a signal, such as ``exited with code 1``."""
+    if code >= 0:
+        return f"exited with code {code}"
+    try:
+        return f"was killed by {signal.Signals(-code).name}"
+    except ValueError:
+        return f"was killed by signal {-code}"
 
 
 def format_recovery(attempt: Mapping[str, Any]) -> str:

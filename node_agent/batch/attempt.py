@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-import signal
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
@@ -23,7 +22,7 @@ from computemesh.node_agent.batch.supervisor import RunnerSupervisor
 from computemesh.node_agent.resources.manager import THREAD_VARIABLES
 from computemesh.protocol.base import Message
 from computemesh.protocol.batch import NO_LEASE_STATUS, Outcome, StartTask, TaskFinished, TaskOutput
-from computemesh.utils.formatting import format_size
+from computemesh.utils.formatting import format_exit, format_size
 
 logger = logging.getLogger(__name__)
 
@@ -179,7 +178,7 @@ class CommandAttempt(Attempt):
                 return exited.result()
             if runner.process.done():
                 raise TaskFailedError(
-                    f"The task's sandbox {describe_exit(runner.process.result())}. "
+                    f"The task's sandbox {format_exit(runner.process.result())}. "
                     "The task may have exceeded the node's memory or disk limit."
                 )
             cpu_seconds = runner.measure_cpu_time() - cpu_before if spec.cpu_timeout else 0.0
@@ -238,7 +237,7 @@ def get_result(spec: JobSpec, exited: Exited) -> str:
     """Return the result of a command as JSON text. Raise `TaskFailedError` if the command has failed."""
     if exited.code:
         hint = " It may have exceeded the node's memory limit." if exited.code == (137 if spec.image else -9) else ""
-        raise TaskFailedError(f"The task {describe_exit(exited.code)}.{hint}")
+        raise TaskFailedError(f"The task {format_exit(exited.code)}.{hint}")
     if exited.unmatched:
         raise TaskFailedError(f"The task wrote no file that matches the output {exited.unmatched[0]!r:.200}.")
     _check_size(exited.last_line)
@@ -252,10 +251,3 @@ def _check_size(result: str) -> str:
             f"The last line of stdout exceeds {limit}. Write large results to a file, and use --output."
         )
     return result
-
-
-def describe_exit(code: int) -> str:
-    """Describe an exit code, or the negated number of a signal, such as ``exited with code 1``."""
-    if code >= 0:
-        return f"exited with code {code}"
-    return f"was killed by {signal.Signals(-code).name if -code in set(signal.Signals) else f'signal {-code}'}"

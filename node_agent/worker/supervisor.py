@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import logging
 import os
-import signal
 import socket
 from asyncio.subprocess import Process
 from collections.abc import Awaitable, Callable, Mapping
@@ -42,6 +41,7 @@ from computemesh.protocol.agent import WORKER_DIED
 from computemesh.protocol.base import Message, NodeEvent
 from computemesh.protocol.channel import AsyncChannel
 from computemesh.sandbox.layers import Layer, Sandbox
+from computemesh.utils.formatting import format_exit
 
 logger = logging.getLogger(__name__)
 
@@ -293,7 +293,8 @@ class WorkerSupervisor:
 
     def _handle_failure(self, code: int, address: str) -> float:
         """Report an unexpected exit, and return the seconds until the restart."""
-        delay, reason, cluster = self._backoff.next(), _describe_exit(code), self._credentials.cluster
+        delay, cluster = self._backoff.next(), self._credentials.cluster
+        reason = _EXIT_REASONS.get(code) or format_exit(code)
         logger.warning("The worker %s. Restarting it in %.1f s (cluster %s).", reason, delay, cluster)
         if code not in (WorkerExit.SCHEDULER_LOST, WorkerExit.START_FAILED, WorkerExit.DISK_FULL):
             data = {"cluster": cluster, "worker": address, "reason": reason}
@@ -414,12 +415,3 @@ def _get_local_address(scheduler: str) -> str:
     with socket.socket(family, socket_type, protocol) as probe:
         probe.connect(address)
         return str(probe.getsockname()[0])
-
-
-def _describe_exit(code: int) -> str:
-    if code >= 0:
-        return _EXIT_REASONS.get(code, f"ended with exit code {code}")
-    try:
-        return f"was killed by {signal.Signals(-code).name}"
-    except ValueError:
-        return f"was killed by signal {-code}"

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import signal
 from dataclasses import dataclass
 from enum import StrEnum
 
 from computemesh.exceptions import ComputeMeshError, TaskDiedError, TaskInterruptedError
+from computemesh.utils.formatting import format_exit
 
 SIGNAL_HINTS = {
     "SIGKILL": "The node probably ran out of memory, or a user on the node killed the process.",
@@ -124,9 +124,6 @@ def describe_exit(code: int | None) -> str:
     if code is None:
         return "exited without a result."
     if code >= 0:
-        return f"exited with code {code} without a result. The task or a library may have called os._exit()."
-    try:
-        name = signal.Signals(-code).name
-    except ValueError:
-        name = f"signal {-code}"
-    return f"was killed by {name}. {SIGNAL_HINTS.get(name, '')}".rstrip()
+        return f"{format_exit(code)} without a result. The task or a library may have called os._exit()."
+    text = format_exit(code)
+    return f"{text}. {SIGNAL_HINTS.get(text.split()[-1], '')}".rstrip()

@@ -77,7 +77,7 @@ async def test_broken_environment_is_reported(supervisor, tmp_path):
     error = await async_wait_for(lambda: supervisor.start_error)
     supervisor.kill()
     await run
-    assert error == "The worker ended with exit code 1: ImportError: no distributed"
+    assert error == "The worker exited with code 1: ImportError: no distributed"
 
 
 async def test_worker_cannot_forge_events(supervisor, events):
