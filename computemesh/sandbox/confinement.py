@@ -78,7 +78,11 @@ def confine(confinement: Confinement) -> None:
         seccomp.deny()
         if confinement.strict:
             seccomp.deny_host_access(confinement.namespaces, confinement.installs)
-    # Block ptrace and /proc access to this process's memory, until it calls exec.
+    set_non_dumpable()
+
+
+def set_non_dumpable() -> None:
+    """Block ptrace and /proc access to this process's memory and descriptors, until it calls exec. Linux only."""
     ctypes.CDLL(None).prctl(_PR_SET_DUMPABLE, 0, 0, 0, 0)
 
 

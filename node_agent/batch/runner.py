@@ -9,7 +9,6 @@ The runner of a container job is not sandboxed. It has the agent's privileges, a
 from __future__ import annotations
 
 import codecs
-import ctypes
 import errno
 import os
 import shutil
@@ -30,12 +29,12 @@ from computemesh.node_agent.batch import podman
 from computemesh.node_agent.batch.messages import WORK_DIRECTORY, Container, Exited, Output, Ready, RunTask
 from computemesh.node_agent.platforms import processes
 from computemesh.protocol.base import Message
+from computemesh.sandbox.confinement import set_non_dumpable
 from computemesh.utils.directories import remove_tree, walk
 
 MAX_COPIED_SIZE = 10**6
 """Bytes. A larger input is linked instead of copied, and is therefore read-only."""
 KILL_TIMEOUT = 5.0
-_PR_SET_DUMPABLE = 4
 
 _Stamp = tuple[int, int, int]
 
@@ -195,7 +194,7 @@ def _main() -> None:
 
     processes.become_subreaper()
     if processes.LINUX:
-        ctypes.CDLL(None).prctl(_PR_SET_DUMPABLE, 0, 0, 0, 0)  # hides this process's pipes from tasks
+        set_non_dumpable()  # hides this process's pipes from tasks
     send(Ready())
     previous = None
     for line in sys.stdin.buffer:
