@@ -5,7 +5,7 @@
     python3 bootstrap.py docs [ARGS]      build the documentation into build/docs; ARGS go to Sphinx
     python3 bootstrap.py test [ARGS]      lint, check types and run the default tests; ARGS go to pytest
     python3 bootstrap.py test-all         the same, followed by every tier
-    python3 bootstrap.py test-TIER [ARGS] one tier: e2e, packaging, browser, netns, workspace, criu or chaos
+    python3 bootstrap.py test-TIER [ARGS] one tier: e2e, packaging, browser, models, netns, workspace, criu or chaos
     python3 bootstrap.py test-dask-newest a selection of tests with the newest Dask, in a second environment
     python3 bootstrap.py test-components  one short test each of the sandbox, CRIU, the browser, a network fault and FUSE
     python3 bootstrap.py system-packages  install the system packages without which default tests are skipped
@@ -45,6 +45,7 @@ DEBIAN_PACKAGES = {
     "crun": "crun",
     "curl": "curl",
     "dbus-daemon": "dbus-daemon",
+    "g++": "g++",
     "ip": "iproute2",
     "libatomic.so.1": "libatomic1",
     "libfuse3.so.3": "fuse3",
@@ -69,6 +70,7 @@ TIERS = {
     "e2e": SANDBOX + DESKTOP + CONTAINERS + ["curl"],
     "packaging": SANDBOX + ["curl", "libatomic.so.1", "wixl", "msiinfo", "systemd-analyze"],
     "browser": SANDBOX + BROWSER,
+    "models": SANDBOX + ["g++"],
     "netns": SANDBOX + CONTAINERS + ["ip", "slirp4netns"],
     "workspace": SANDBOX + ["libfuse3.so.3"],
     "criu": SANDBOX + BROWSER + ["ip", "libfuse3.so.3"],
@@ -239,6 +241,8 @@ def prepare_system(tiers):
     if needs_criu:
         log("If necessary, CRIU will be unpacked to /var/cache/computemesh")
         log("If necessary, fs.pipe-max-size will be raised in /etc/sysctl.d/60-computemesh.conf")
+    if "models" in tiers:
+        log("If necessary, Ollama, llama.cpp and two models will be installed in /var/tmp/computemesh-engines")
     if privileged:
         log("These tiers will run as root: " + " ".join(privileged))
         as_root("run them")
@@ -256,6 +260,16 @@ def prepare_system(tiers):
             + [venv_python(), "-m", "computemesh.testing.migration_service", "doctor", "--install"],
             "set up CRIU",
         )
+    if "models" in tiers:
+        install("test")
+        install_engines()
+
+
+def install_engines():
+    """Install the inference engines and models now, so that the download does not count toward a test's timeout."""
+    command = [find_uv(), "pip", "install", "--python", venv_python(), "--group", "engines"]
+    run_checked(command + ["--constraints", os.path.basename(LOCK)], "install the dependencies")
+    run_checked([venv_python(), "-m", "computemesh.testing.engines"], "install the inference engines")
 
 
 def run_checked(command, purpose):
@@ -368,7 +382,9 @@ def main(command="demo", *arguments):
         install("benchmarks")
         return max(abs(run_python(["-m", "benchmarks", name] + arguments)) for name in BENCHMARKS)
     if command == "lock":
-        options = "--all-extras --group clone --group scenarios --universal --python-version 3.11".split()
+        options = (
+            "--all-extras --group clone --group engines --group scenarios --universal --python-version 3.11".split()
+        )
         options += ["--generate-hashes", "--no-annotate"]
         output = ["--custom-compile-command", "make lock", "--output-file", LOCK]
         run_checked(

@@ -16,6 +16,7 @@ import pytest
 from hypothesis import settings
 
 from computemesh.sandbox.scheduler import ISOLATING_LAYERS
+from computemesh.testing.engines import Engines, install_engines
 from computemesh.testing.migration_service import private_migration_service
 from tests.sandboxes import available_sandboxes
 
@@ -77,6 +78,12 @@ def migration_service(request: pytest.FixtureRequest, temporary_directory: None)
     needed = any(item.get_closest_marker("criu") for item in request.session.items)
     with private_migration_service() if needed else nullcontext():
         yield
+
+
+@pytest.fixture(scope="session")
+def engines() -> Engines:
+    """Ollama, llama.cpp and the test models, for tests of the ``models`` tier."""
+    return install_engines()
 
 
 @pytest.fixture(autouse=True, scope="module")

@@ -8,6 +8,7 @@ These modules have further requirements, so they are imported by name:
 - `migration_service`: a private migration service for root agents (Linux, root).
 - `clock`: an adjustable wall clock for subprocesses.
 - `browser`: JupyterLab and Chromium.
+- `engines`: Ollama, llama.cpp and small models (Linux).
 """
 
 from computemesh.testing.harness import DRIVER, MeshHarness, run_cli
