@@ -6,7 +6,6 @@ import time
 from dataclasses import asdict, fields
 from typing import Literal
 
-import msgspec
 import sqlalchemy as sa
 
 from computemesh.driver.state.schema import model_usage
@@ -32,7 +31,7 @@ def list_usage(
     ]
     query = sa.select(*keys, *sums).where(columns.hour >= int(since // 3600)).group_by(*keys).order_by(*keys)
     rows = connection.execute(query if user is None else query.where(columns.user == user))
-    return msgspec.convert(list(rows), list[ModelUsage], from_attributes=True)
+    return [ModelUsage(**row) for row in rows.mappings()]
 
 
 def prune_usage(connection: sa.Connection, before: float) -> None:
