@@ -6,7 +6,7 @@ import math
 import re
 from collections import Counter
 from collections.abc import Callable, Mapping
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from pathlib import Path
 
 import msgspec
@@ -107,14 +107,21 @@ class Ollama:
     async def create(self, name: str, source: ModelSource, directory: Path) -> None:
         """Create a model. `directory` has the files of `source`, named by their digests."""
         for digest in {file.sha256 for file in (*source.files, *source.adapters)}:
-            with (directory / digest).open("rb") as file:
-                async with aclosing(self._client.stream("POST", f"/api/blobs/sha256:{digest}", file)) as lines:
-                    await anext(lines, None)
+            await self._upload(digest, directory / digest)
         body = {**source.settings, "model": name, "stream": False}
         for key, files in (("files", source.files), ("adapters", source.adapters)):
             body[key] = {file.path: f"sha256:{file.sha256}" for file in files} or None
         if error := (await self._client.call("POST", "/api/create", body, _Response)).error:
             raise EngineError(f"{error:.500}", 500)
+
+    async def _upload(self, digest: str, path: Path) -> None:
+        url = f"/api/blobs/sha256:{digest}"
+        with suppress(EngineError):  # Ollama closes the connection during the upload of a file that it has.
+            await self._client.call("HEAD", url, None, object)
+            return
+        with path.open("rb") as file:
+            async with aclosing(self._client.stream("POST", url, file)) as lines:
+                await anext(lines, None)
 
     async def delete(self, name: str) -> None:
         """Delete a model and its files."""
