@@ -34,7 +34,7 @@ UV_VERSION = "0.13.15"
 SOURCES = ["computemesh", "scheduler_plugin", "driver", "node_agent", "kernel", "jupyterlab_ext"]
 BENCHMARKS = (
     "startup cell overhead makespan notebook batch owner_reaction owner_impact node_loss straggler "
-    "failure_detection churn migration checkpoint dashboard tenancy environments workspace jobs"
+    "failure_detection churn migration checkpoint dashboard tenancy environments workspace jobs models"
 ).split()
 
 # The Debian package of each program or library that tests use.
@@ -380,6 +380,7 @@ def main(command="demo", *arguments):
         return 0
     if command == "benchmarks":
         install("benchmarks")
+        prepare_system(["models"])
         return max(abs(run_python(["-m", "benchmarks", name] + arguments)) for name in BENCHMARKS)
     if command == "lock":
         options = (
