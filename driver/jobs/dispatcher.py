@@ -254,6 +254,9 @@ class Dispatcher:
                 raise
             for node, task in started:
                 self._send(node, task)
+            # An engine may now be full, so that a waiting request needs a slot on another node.
+            if started and any(job.spec.interactive and job.counts.pending for job in self.queue.state.jobs.values()):
+                self._reallocate()
             if len(started) == MAX_CLAIMS:
                 self._wakeup.set()
 
