@@ -6,6 +6,7 @@ from collections import Counter
 import pytest
 
 from computemesh.driver.allocation.ledger import GPU_UNITS
+from computemesh.driver.catalog.catalog import Catalog
 from computemesh.driver.jobs import placement, queries
 from computemesh.driver.jobs.claims import ClaimLimits, ClaimRound
 from computemesh.exceptions import RequestRejectedError
@@ -155,11 +156,15 @@ def test_demand_omits_jobs_that_must_wait():
 def test_unsatisfiable_reasons():
     nodes = [Node(make_info("desk")), Node(make_info("rack"), task_allowlist=TaskAllowlist(users=("bob",)))]
     spec = JobSpec(ExecutorKind.SHELL, "true", requirement=Requirement(pool="night", network=10**6))
-    assert not placement.explain_unsatisfiable(spec, "ada", nodes, rule_pools={"night"})
-    assert not placement.explain_unsatisfiable(spec, "ada", [], rule_pools=())
+    assert not placement.explain_unsatisfiable(spec, "ada", nodes, rule_pools={"night"}, catalog=Catalog())
+    assert not placement.explain_unsatisfiable(spec, "ada", [], rule_pools=(), catalog=Catalog())
     misspelled = JobSpec(ExecutorKind.SHELL, "true", requirement=Requirement(nodes=("desk", "rakc")))
-    assert "No node is named 'rakc'" in placement.explain_unsatisfiable(misspelled, "ada", nodes, rule_pools=())
-    message = placement.explain_unsatisfiable(spec, "ada", [*nodes, Node(NodeInfo("old"))], rule_pools=())
+    assert "No node is named 'rakc'" in placement.explain_unsatisfiable(
+        misspelled, "ada", nodes, rule_pools=(), catalog=Catalog()
+    )
+    message = placement.explain_unsatisfiable(
+        spec, "ada", [*nodes, Node(NodeInfo("old"))], rule_pools=(), catalog=Catalog()
+    )
     assert "desk is not in pool 'night', rack only accepts tasks from user bob, old does not support shell" in message
 
 

@@ -193,13 +193,18 @@ class QueueMachine(RuleBasedStateMachine):
         if task is None:
             return
         task.lease, task.state = None, "pending"
-        task.attempts += outcome not in (Outcome.INTERRUPTED, Outcome.REJECTED)
+        task.attempts += outcome not in (Outcome.INTERRUPTED, Outcome.REJECTED, Outcome.DENIED)
         if outcome is Outcome.SUCCEEDED:
             task.state, task.result = "succeeded", f'"{lease}"'
             self.spent[task.user] += task.prices.price
             self.earned[OWNERS[node]] += task.prices.payout
             self.earned[MESH_ACCOUNT] += task.prices.price - task.prices.payout
-        elif task.attempts > task.retries:
+        elif outcome is Outcome.DENIED:
+            job = next(job for (job, _), other in self.tasks.items() if other is task)
+            for (other_job, _), other in self.tasks.items():
+                if other_job == job and other.state in ("pending", "running"):
+                    other.lease, other.state = None, "failed"
+        elif outcome is Outcome.INVALID or task.attempts > task.retries:
             task.state = "failed"
 
     @rule(data=st.data(), error=st.sampled_from(["", "rejected"]), crash=crashes)

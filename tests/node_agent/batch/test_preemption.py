@@ -13,7 +13,7 @@ def test_grace_period_doubles_per_job(monkeypatch):
     counts = []
     monkeypatch.setattr(module, "get_grace_period", lambda base, preemptions: counts.append(preemptions) or 0.0)
     monkeypatch.setattr(BatchAllocation, "preempt", lambda self: self.attempts.clear())
-    for name in ("EnvironmentBuilder", "BuildRunner", "LibraryManager"):
+    for name in ("EnvironmentBuilder", "BuildRunner", "LibraryManager", "ModelManager"):
         monkeypatch.setattr(module, name, MagicMock())
 
     async def preempt(jobs):
