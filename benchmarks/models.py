@@ -12,6 +12,7 @@ import itertools
 import json
 import os
 import queue
+import shutil
 import subprocess
 import time
 import urllib.request
@@ -19,6 +20,7 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 
 import msgspec
 
@@ -38,6 +40,7 @@ from computemesh.testing.environments import base_python
 EXTERNAL, MANAGED = "external", "managed"
 """The names of the model on the owners' servers and in the agents' sandboxes."""
 ENGINES = {EXTERNAL: "the same servers", MANAGED: "sandboxed servers"}
+HOMES = ("ollama0", "ollama1")
 TOKENS = 32
 _numbers = itertools.count(1000)
 
@@ -102,11 +105,12 @@ def run_directly(servers: Sequence[str], requests: Sequence[ModelRequest]) -> No
 
 def add_models(harness: MeshHarness, engines: Engines, servers: Sequence[str]) -> None:
     (modelfile := harness.directory / "Modelfile").write_text(f"FROM {engines.gguf}\nPARAMETER num_thread 1\n")
+    command: list[str | Path] = [engines.ollama, "create", EXTERNAL, "-f", modelfile]
+    subprocess.run(command, env={**os.environ, "OLLAMA_HOST": servers[0]}, check=True, capture_output=True)
+    # Creating the model again would give it another digest.
+    first, second = (harness.directory / name / ".ollama" / "models" for name in HOMES)
+    shutil.copytree(first, second, dirs_exist_ok=True)
     for index, url in enumerate(servers):
-        environment = {**os.environ, "OLLAMA_HOST": url}
-        subprocess.run(
-            [engines.ollama, "create", EXTERNAL, "-f", modelfile], env=environment, check=True, capture_output=True
-        )
         harness.start_node(f"{EXTERNAL}{index}", DASK_COMPUTEMESH__AGENT__MODELS__SERVER=url)
         harness.start_node(f"{MANAGED}{index}", DASK_COMPUTEMESH__AGENT__MODELS__PROGRAMS=str(engines.bin_directory))
         harness.wait_for_nodes(f"{EXTERNAL}{index}", f"{MANAGED}{index}")
@@ -124,7 +128,7 @@ def start_mesh() -> Iterator[Mesh]:
         harness.interpreter = str(base_python())
         harness.start_driver()
         servers = []
-        for name in ("ollama0", "ollama1"):
+        for name in HOMES:
             (harness.directory / name).mkdir()
             servers.append(stack.enter_context(serve_ollama(engines, harness.directory / name)))
         add_models(harness, engines, servers)
