@@ -85,7 +85,8 @@ class Catalog:
         if support.engine is not EngineKind.MANAGED:
             return []
         targeted = (entry for entry in self.entries.values() if rules.includes(entry.installed, info))
-        return [entry for entry in targeted if not rules.explain_refusal(entry, support)]
+        # A node keeps its models while it has a problem, such as an upgrade of Ollama.
+        return [entry for entry in targeted if support.allowed is None or entry.name in support.allowed]
 
     def summarize(
         self, nodes: Sequence[Node], limits: EligibilityLimits, downloads: Mapping[str, Download]

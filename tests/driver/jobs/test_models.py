@@ -162,6 +162,12 @@ def test_job_keeps_its_version(queue):
     assert "replaced" in catalog.explain_withdrawal("small", ModelSettings("older"))
 
 
+def test_node_keeps_models_without_engine():
+    catalog = make_catalog()
+    catalog.reports = {"desk": ModelSupport(EngineKind.MANAGED, "has no Ollama", allowed=("small",))}
+    assert [entry.name for entry in catalog.list_installed(make_info("desk"))] == ["small"]
+
+
 def test_denial_fails_and_refunds_job(queue):
     job = submit(queue, "ada", 5)
     finish(queue, *run_round(queue, make_catalog("desk", "lab"))[0], Outcome.DENIED)
