@@ -26,6 +26,7 @@ from computemesh.node_agent.inference.process import (
     LOOPBACK,
     SANDBOX_USER,
     EngineProcess,
+    EngineStartError,
     explain_missing_isolation,
     find_program,
 )
@@ -156,6 +157,10 @@ class ManagedEngine:
                 self.update_slots()
                 if not self._listening:
                     await process.wait_until_listening(OLLAMA_PORT)
+                    try:
+                        await _connect(process).check_version()
+                    except EngineError as error:  # This is a fault of the node, and not of a request.
+                        raise EngineStartError(str(error)) from None
                     self._listening = True
             yield _connect(process)
         finally:
@@ -240,13 +245,14 @@ class ExternalEngine:
         """Read the server's models."""
         try:
             async with asyncio.timeout(QUERY_TIMEOUT):
+                await self._ollama.check_version()
                 models, loaded = await self._list_by_name(), await self._list_by_name(loaded=True)
                 for model in models.values():
                     if model.digest not in self._details:
                         with suppress(EngineError):  # One damaged model must not hide the others.
                             self._details[model.digest] = (await self._ollama.describe(model)).details
         except (EngineError, TimeoutError) as error:
-            self.problem = f"cannot reach its owner's Ollama server: {str(error) or 'it does not respond':.200}"
+            self.problem = f"cannot use its owner's Ollama server: {str(error) or 'it does not respond':.200}"
             return
         self._details = {
             item.digest: self._details[item.digest] for item in models.values() if item.digest in self._details

@@ -16,6 +16,8 @@ from computemesh.models.catalog import ModelDetails, ModelSource
 from computemesh.models.inference import Answer, ChatMessage, ModelRequest, ToolCall
 from computemesh.node_agent.inference.http import EngineClient, EngineError, decode_response
 
+MIN_VERSION = (0, 13)
+"""Some older versions ignore the field ``truncate``, and silently shorten a long prompt."""
 _WEIGHTS = re.compile(r"^FROM .*[/\\](sha256-[0-9a-f]{64})\s*$", re.MULTILINE)
 _LAYER = re.compile(r"blk\.(\d+)\.")
 
@@ -35,6 +37,10 @@ class InstalledModel(msgspec.Struct, frozen=True):
 
     details: ModelDetails
     weights: str = ""
+
+
+class _Version(msgspec.Struct):
+    version: str
 
 
 class _Listing(msgspec.Struct):
@@ -88,6 +94,12 @@ class Ollama:
 
     def __init__(self, client: EngineClient) -> None:
         self._client = client
+
+    async def check_version(self) -> None:
+        """Raise `EngineError` if the server is too old."""
+        version = (await self._client.call("GET", "/api/version", None, _Version)).version
+        if tuple(map(int, re.findall(r"[0-9]{1,9}", version)[:2])) < MIN_VERSION:
+            raise EngineError("Ollama {:.50} is too old. Install version {}.{} or newer".format(version, *MIN_VERSION))
 
     async def list_models(self, loaded: bool = False) -> list[ListedModel]:
         """Return the local models, or only those in memory. Prompts must not reach a cloud service."""

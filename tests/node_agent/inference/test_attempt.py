@@ -65,6 +65,12 @@ async def test_incomplete_answer_is_an_error(end):
         await ollama.answer("smol", ModelRequest(prompt="Hi"), {}, 1, lambda text: None)
 
 
+async def test_old_ollama_is_refused():
+    ollama, server = respond(b'{"version": "0.9.6"}')
+    with server, pytest.raises(EngineError, match=r"0\.9\.6 is too old"):
+        await ollama.check_version()
+
+
 async def test_cloud_models_are_hidden():
     models = b'[{"name": "a", "digest": "1"}, {"name": "b", "digest": "2", "remote_host": "https://example.com"}]'
     ollama, server = respond(b'{"models": %s}' % models)
