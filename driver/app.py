@@ -124,7 +124,7 @@ def create_driver(listen: ListenConfig, now: datetime.datetime) -> Driver:
         enrollments_per_minute=config.get("driver.enrollments-per-minute"),
         local_identities=(
             LocalIdentity(directory, Role.DRIVER, address, driver_hosts),
-            LocalIdentity(home / "admin", Role.ADMIN, format_address(local_host, listen.port), ["localhost"]),
+            LocalIdentity(home / "admin", Role.ADMIN, format_address(local_host, listen.port), ()),
         ),
         lockout=LockoutPolicy(
             config.get("driver.token-lockout.attempts"),

@@ -187,7 +187,8 @@ def sign(
     usage = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
     return (
         x509.CertificateBuilder()
-        .subject_name(_common_name(name))
+        # Without a DNS name, OpenSSL compares the host name with the common name. No host name has a space.
+        .subject_name(_common_name(f"{role} {name}"))
         .issuer_name(ca_certificate.subject)
         .public_key(csr.public_key())
         .serial_number(x509.random_serial_number())

@@ -142,7 +142,7 @@ class AuthService:
 
     def renew(self, peer: Peer, csr: str, address: str) -> dict[str, str]:
         """Issue a new certificate with the role and name of an authenticated peer."""
-        signed = self._sign(csr, peer.role, peer.name, address)
+        signed = self._sign(csr, peer.role, peer.name)
         self._record_certificate(signed, peer.role, peer.name, f"at {address}")
         return {"certificate": signed.certificate.decode()}
 
@@ -240,7 +240,7 @@ class AuthService:
                 self._count_failure(address)
             raise
         token, role, name = admission.token, admission.role, admission.name
-        signed = self._sign(request.request, role, name, address)
+        signed = self._sign(request.request, role, name)
         set_caller(Caller(name, address))  # The token has authenticated the request.
         with self._transaction():
             self._record("token-used", f"Token {token.identifier} was used by {name}", identifier=token.identifier)
@@ -252,11 +252,12 @@ class AuthService:
                 self._record("user-enrolled", f"{role} {name} logged in from {address}", role=role, name=name)
         return admission, signed
 
-    def _sign(self, csr: str, role: Role, name: str, address: str) -> SignedCertificate:
+    def _sign(self, csr: str, role: Role, name: str) -> SignedCertificate:
+        # The certificate names no host. Otherwise its holder could pose as the driver to a client that ignores roles.
         now = datetime.datetime.fromtimestamp(self._clock(), datetime.UTC)
         lifetime = self.settings.certificate_lifetime
         try:
-            return self.settings.authority.issue(csr.encode(), role, name, [address] if address else [], now, lifetime)
+            return self.settings.authority.issue(csr.encode(), role, name, (), now, lifetime)
         except AuthenticationError as error:
             raise RequestRejectedError(str(error)) from None
 
