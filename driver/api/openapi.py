@@ -65,10 +65,19 @@ class _Schemas:
     def resolve(self) -> dict[str, Any]:
         """Complete all schemas, and return the components that they refer to."""
         models = [model for model, _ in self._entries]
-        schemas, components = msgspec.json.schema_components(models, ref_template="#/components/schemas/{name}")
+        schemas, components = msgspec.json.schema_components(
+            models, schema_hook=_describe_object, ref_template="#/components/schemas/{name}"
+        )
         for (_, target), schema in zip(self._entries, schemas, strict=True):
             target.update(schema)
         return components
+
+
+def _describe_object(model: type) -> dict[str, Any]:
+    """Return the schema of a field of the type `object`. msgspec decodes such fields, but has no schema for them."""
+    if model is not object:
+        raise NotImplementedError
+    return {"description": "Any JSON value"}
 
 
 def build_document(application: web.Application) -> dict[str, Any]:
