@@ -148,6 +148,8 @@ class Driver:
             self.allocations.run(),
             self.jobs.dispatcher.run(),
             _repeat(REVOCATION_CHECK_INTERVAL, self.jobs.cancel_revoked, self.models.sync),
+            _repeat(REVOCATION_CHECK_INTERVAL, self.auth.api_keys.end_invalid_requests),
+            _repeat(MAINTENANCE_INTERVAL, self.auth.api_keys.save_uses),
             _repeat(MAINTENANCE_INTERVAL, self.jobs.prune, self.models.prune),
             _repeat(HEALTH_CHECK_INTERVAL, self._flush_usage),
             _repeat(HEALTH_CHECK_INTERVAL, self.policy.reload, self.events.snapshot_if_due),
@@ -165,6 +167,7 @@ class Driver:
         self.upgrades.stop()
         self.models.stop()
         await self.clusters.stop_all()
+        self.auth.api_keys.save_uses()
         self.events.record("driver-stopped", "The driver was stopped")
         await self._flush_usage()
         self.events.close()

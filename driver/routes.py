@@ -8,6 +8,7 @@ from typing import Any
 from tornado import web
 
 from computemesh.dashboard.bokeh_proxy import PLOT_LIST_ROUTE, PLOT_PAGE_ROUTE, PLOT_SOCKET_ROUTE
+from computemesh.driver.api.api_keys import ApiKeyHandler, ApiKeysHandler
 from computemesh.driver.api.base import MAX_BODY_SIZE, ApiHandler, NotFoundHandler
 from computemesh.driver.api.certificates import EnrollHandler, OutdatedEnrollHandler, RenewHandler, RevokeHandler
 from computemesh.driver.api.clusters import (
@@ -67,6 +68,13 @@ from computemesh.driver.api.nodes import (
     PoolsHandler,
     WakeHandler,
 )
+from computemesh.driver.api.openai import (
+    ChatHandler,
+    EmbeddingsHandler,
+    ModelHandler,
+    ModelsHandler,
+    UnsupportedHandler,
+)
 from computemesh.driver.api.openapi import OpenApiHandler
 from computemesh.driver.api.plots import DaskPlotHandler, DaskPlotSocket, DriverPlotTickets, PlotListHandler
 from computemesh.driver.api.quotas import QuotasHandler
@@ -116,6 +124,8 @@ def create_api_application(driver: Driver, endpoint: DashboardEndpoint | None) -
         (r"/v1/revoke", RevokeHandler, {"agents": driver.agents, **clusters}),
         (r"/v1/tokens", TokensHandler, {"installer": driver.installer}),
         (r"/v1/tokens/([^/]+)", TokenHandler, {}),
+        (r"/v1/api-keys", ApiKeysHandler, {"endpoint": endpoint}),
+        (r"/v1/api-keys/([^/]+)", ApiKeyHandler, {}),
         (r"/v1/browser", LoginLinkHandler, {"events": events, "endpoint": endpoint}),
         (r"/v1/status", StatusHandler, {"versions": driver.versions, **clusters}),
         (r"/v1/summary", ClusterSummaryHandler, {"nodes": nodes, "topics": driver.topics}),
@@ -175,7 +185,7 @@ def create_api_application(driver: Driver, endpoint: DashboardEndpoint | None) -
         *_build_shared_routes(driver, "/v1", "/v1"),
     ]
     return web.Application(
-        [*_with_arguments(routes, auth=driver.auth), *_build_browser_routes(driver)],
+        [*_with_arguments(routes, auth=driver.auth), *_build_openai_routes(driver), *_build_browser_routes(driver)],
         log_function=_log_request,
         websocket_max_message_size=MAX_BODY_SIZE,
         default_handler_class=NotFoundHandler,
@@ -184,9 +194,22 @@ def create_api_application(driver: Driver, endpoint: DashboardEndpoint | None) -
 
 
 def create_dashboard_application(driver: Driver) -> web.Application:
-    """Return the application for the optional port that serves only the dashboard."""
+    """Return the application for the optional port that serves only the dashboard and the OpenAI-compatible API."""
     redirect = (r"/.*", web.RedirectHandler, {"url": "/ui/", "permanent": False})
-    return web.Application([*_build_browser_routes(driver), redirect], log_function=_log_request)
+    routes = [*_build_openai_routes(driver), *_build_browser_routes(driver)]
+    return web.Application([*routes, redirect], log_function=_log_request)
+
+
+def _build_openai_routes(driver: Driver) -> list[Route]:
+    """Return the routes that need an API key."""
+    routes: list[Route] = [
+        (r"/v1/models", ModelsHandler, {}),
+        (r"/v1/models/(.+)", ModelHandler, {}),
+        (r"/v1/chat/completions", ChatHandler, {}),
+        (r"/v1/embeddings", EmbeddingsHandler, {}),
+        (r"/v1/(completions|responses)", UnsupportedHandler, {}),
+    ]
+    return _with_arguments(routes, auth=driver.auth, inference=driver.inference, catalog=driver.models.catalog)
 
 
 def _build_browser_routes(driver: Driver) -> list[Route]:

@@ -17,6 +17,8 @@ MAX_INPUTS = 16
 """Texts in one embedding request. Sixteen vectors of 4,096 dimensions fit into the result of a task."""
 REQUEST_KIND = "request"
 """The `JobInfo.kind` of a job for which a client is waiting."""
+CONTEXT_EXCEEDED = "The prompt exceeds the context length"
+"""The start of the error for a prompt that is too long."""
 _NAME = re.compile(r"[a-z0-9][a-z0-9._:/-]{0,199}")
 
 TokenCount = Annotated[int, Meta(ge=0, le=10**9)]

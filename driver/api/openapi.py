@@ -15,11 +15,14 @@ from tornado import routing, web, websocket
 
 from computemesh._version import __version__
 from computemesh.driver.api.base import MEMBER_ROLES, ApiHandler
+from computemesh.driver.api.openai import OpenAiHandler
+from computemesh.driver.api.openai_format import ErrorBody
 from computemesh.driver.api.operations import JSON, Operation, get_operation, operation
 
 _GROUP = re.compile(r"\(((?:[^()]|\([^()]*\))*)\)")
 _SECURITY_SCHEMES = {
     "certificate": {"type": "mutualTLS", "description": "A certificate from the mesh's CA, with one of the roles."},
+    "key": {"type": "http", "scheme": "bearer", "description": "An API key from `mesh api-keys create`."},
     "session": {
         "type": "apiKey",
         "in": "cookie",
@@ -89,11 +92,13 @@ def build_document(application: web.Application) -> dict[str, Any]:
             continue
         for method, declaration, docstring in _list_operations(rule.target):
             for path, parameters in _expand_pattern(rule.matcher.regex.pattern, declaration, schemas):
-                entry = _describe_operation(declaration, docstring, parameters, schemas)
+                uses_key = issubclass(rule.target, OpenAiHandler)
+                error = ErrorBody if uses_key else ErrorResponse
+                entry = _describe_operation(declaration, docstring, parameters, error, schemas)
                 roles = getattr(rule.target, "allowed_roles", None)
                 scheme = "session" if rule.target_kwargs.get("use_session") else "certificate"
                 # OpenAPI requires all roles of one entry, and any one of the entries.
-                entry["security"] = [{scheme: [role]} for role in sorted(roles or ())]
+                entry["security"] = [{"key": []}] if uses_key else [{scheme: [role]} for role in sorted(roles or ())]
                 entry["operationId"] = "_".join([method, *re.findall(r"[a-z0-9]+", path)])
                 paths.setdefault(path, {}).setdefault(method, entry)  # The first matching route is used.
     return {
@@ -137,7 +142,7 @@ def _expand_pattern(pattern: str, declaration: Operation, schemas: _Schemas) -> 
 
 
 def _describe_operation(
-    declaration: Operation, docstring: str, parameters: list[Any], schemas: _Schemas
+    declaration: Operation, docstring: str, parameters: list[Any], error: type, schemas: _Schemas
 ) -> dict[str, Any]:
     for item in declaration.query:
         schema, required = schemas.add(item.annotation), item.default is item.empty
@@ -147,9 +152,7 @@ def _describe_operation(
     content: dict[str, Any] = {media_type: {} for media_type in declaration.produces}
     if declaration.response is not None:
         content[JSON] = {"schema": schemas.add(declaration.response)}
-    responses: dict[str, Any] = {
-        "default": {"description": "Error", "content": {JSON: {"schema": schemas.add(ErrorResponse)}}}
-    }
+    responses: dict[str, Any] = {"default": {"description": "Error", "content": {JSON: {"schema": schemas.add(error)}}}}
     if declaration.status < 400:
         description = "Switching to the WebSocket protocol" if declaration.status == 101 else "Success"
         responses[str(declaration.status)] = {"description": description, "content": content}

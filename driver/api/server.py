@@ -1,7 +1,8 @@
 """The driver's HTTPS server, which keeps one client from using up the driver's memory or CPU time.
 
 A *client* is the name in a certificate. Connections without a certificate are grouped by source address. These include
-browsers, and all connections until their TLS handshake is complete.
+browsers, and all connections until their TLS handshake is complete. Once a connection has sent a valid API key, it
+belongs to a separate named client of the key's user.
 
 Memory
     Each named client has a budget for its connections and their buffers. All other clients share one budget. If a
@@ -162,6 +163,13 @@ class ClientStream(iostream.SSLIOStream):
         self._received = 0
         self._update_charge()
 
+    def assign(self, name: str) -> None:
+        """Charge the connection to the named client `name` from now on."""
+        if not self.closed():
+            self._budget.release(self._client_name, self)
+            self._budget, self._client_name = self._budgets.get(name), name
+            self._update_charge()
+
     def read_until_regex(self, regex: bytes, max_bytes: int | None = None) -> Awaitable[bytes]:
         """Read the headers of the next request. Tornado uses this method for nothing else."""
         # One read can hold hundreds of pipelined requests, which would not wait for their turns.
@@ -219,9 +227,7 @@ class ClientStream(iostream.SSLIOStream):
             peer = parse_peer(self._tls.getpeercert())
             self._identified = True
             if peer is not None:
-                self._budget.release(self._client_name, self)
-                self._budget, self._client_name = self._budgets.get(peer.name), peer.name
-                self._update_charge()
+                self.assign(peer.name)
 
     def _update_charge(self) -> None:
         if not self.closed():

@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from computemesh.driver.auth.api_keys import ApiKeyService
 from computemesh.driver.auth.ca import CertificateAuthority, SignedCertificate, ensure_identity
 from computemesh.driver.auth.enrollment import Admission, EnrollmentRequest, TokenRejectedError, check_enrollment
 from computemesh.driver.auth.lockout import Lockout, LockoutPolicy
@@ -73,6 +74,7 @@ class AuthService:
         self._change_limiter = RateLimiter(CHANGES_PER_MINUTE, CHANGE_BURST_MINUTES)
         events.subscribe(self._count_change)
         self._versions = local_versions()
+        self.api_keys = ApiKeyService(events, settings.lockout, clock)
         self.sessions = SessionStore(
             self._verify_session_peer, LOGIN_HINT, load=lambda: self._state.sessions, save=self._save_session
         )
@@ -162,7 +164,7 @@ class AuthService:
         return renewed
 
     def revoke(self, name: str, actor: str) -> tuple[int, ...]:
-        """Revoke all certificates and unused tokens of `name`. Return the certificates' serial numbers.
+        """Revoke all certificates, API keys and unused tokens of `name`. Return the certificates' serial numbers.
 
         The local administrator gets a new certificate immediately, so only copies of the old one lose access.
         """
@@ -176,6 +178,8 @@ class AuthService:
         with self._transaction():
             for identifier in tokens:
                 self.revoke_token(identifier)
+            for key in self.api_keys.list_keys(name):
+                self.api_keys.revoke(key.id, name)
             self._record("certificates-revoked", f"{name} was revoked by {actor}", serials=list(map(str, serials)))
         self.renew_local_identities()
         return serials

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 import click
 
+from computemesh.driver.cli.api_keys import api_keys
 from computemesh.driver.cli.audit import audit
 from computemesh.driver.cli.clusters import clusters
 from computemesh.driver.cli.connection import connect, connect_as_admin
@@ -45,7 +46,7 @@ MIGRATION_TIMEOUT = 920.0
 with_cluster = click.option("--cluster", default="", metavar="ID", help="The task's cluster.  [default: search all]")
 
 
-@click.group(commands=[audit, clusters, drain, env, label, quota])
+@click.group(commands=[api_keys, audit, clusters, drain, env, label, quota])
 def commands() -> None:
     """Start, query and administer the driver."""
 

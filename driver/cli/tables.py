@@ -12,6 +12,7 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
+from computemesh.models.api_keys import ApiKeyInfo
 from computemesh.models.clusters import AllocationState, ClusterInfo
 from computemesh.models.libraries import LibraryOverview, LibraryState, NamedEnvironment, NodeLibrary
 from computemesh.models.quota import DEFAULT_USER
@@ -353,6 +354,19 @@ def show_tokens(tokens: Iterable[Mapping[str, Any]]) -> None:
             ", ".join(token["networks"]) or "anywhere",
             ", ".join(token["pools"]) or "-",
         )
+    _create_console().print(table)
+
+
+def show_api_keys(keys: Sequence[ApiKeyInfo]) -> None:
+    """Print the table of ``mesh api-keys list``."""
+    if not keys:
+        _create_console().print("There are no valid API keys. Run `mesh api-keys create` to create one.")
+        return
+    table = _create_table("ID", "USER", "NAME", "POOL", "CREATED", "EXPIRES", "LAST USED")
+    for key in keys:
+        times = (key.created_at, key.expires_at, key.last_used_at)
+        dates = ("never" if item is None else time.strftime("%Y-%m-%d %H:%M", time.localtime(item)) for item in times)
+        table.add_row(key.id, key.user, _create_text(key.name or "-"), _create_text(key.pool or "-"), *dates)
     _create_console().print(table)
 
 

@@ -16,6 +16,7 @@ STATE_CHANGES = frozenset({
     "cluster-started", "cluster-updated", "cluster-stopped", "allocation-started", "allocation-ended",
     "node-cordoned", "node-uncordoned", "node-draining", "node-drained", "quota-updated",
     "environment-created", "environment-removed", "library-installed", "library-uninstalled",
+    "api-key-created", "api-key-revoked", "api-keys-used",
 })
 """Kinds that change the cluster state. All others are informational."""
 DRIVER_EVENTS = frozenset({
@@ -45,7 +46,7 @@ NODE_EVENTS = SECURITY_EVENTS | {
 # fmt: on
 REPORTED_KINDS = SCHEDULER_EVENTS | NODE_EVENTS | {"node-event", "worker-joined", "worker-left", "worker-unreachable"}
 """Kinds that a node, a scheduler or a worker can cause at any rate."""
-AUDIT_ONLY_KINDS = frozenset({"job-placed"})
+AUDIT_ONLY_KINDS = frozenset({"job-placed", "api-keys-used"})
 """Kinds that are so frequent that they would hide the others in a list of recent events."""
 KNOWN_KINDS = STATE_CHANGES | DRIVER_EVENTS | SCHEDULER_EVENTS | NODE_EVENTS | RETIRED_KINDS
 

@@ -6,11 +6,13 @@ replay at startup.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from typing import Any
 
 from computemesh.driver.state.errors import IncompatibleSchemaError
 from computemesh.driver.state.event_kinds import KNOWN_KINDS, STATE_CHANGES
+from computemesh.models.api_keys import ApiKeyInfo
 from computemesh.models.clusters import ClusterOptions
 from computemesh.models.environment import EnvironmentSpec
 from computemesh.models.libraries import NamedEnvironment, Rollout
@@ -66,6 +68,17 @@ class Token:
     """Allowed source networks, such as ``10.0.0.0/8``. Empty allows all."""
     pools: tuple[str, ...] = ()
     """Pools assigned to a node that joins with this token."""
+
+
+@dataclass(frozen=True, slots=True)
+class ApiKey:
+    """A stored API key."""
+
+    info: ApiKeyInfo
+    digest: str
+    """SHA-256 of the secret."""
+    address: str
+    """The address group from which the key was created."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,6 +140,7 @@ class ClusterState:
     def __init__(self) -> None:
         self.nodes: dict[str, EnrolledNode] = {}
         self.tokens: dict[str, Token] = {}
+        self.api_keys: dict[str, ApiKey] = {}
         self.certificates: dict[int, CertificateInfo] = {}
         self.revoked_serials: set[int] = set()
         self.sessions: dict[str, Session] = {}
@@ -190,6 +204,7 @@ class ClusterState:
             "version": SCHEMA_VERSION,
             "nodes": [to_builtins(node) for node in self.nodes.values()],
             "tokens": [to_builtins(token) for token in self.tokens.values()],
+            "api_keys": to_builtins(self.api_keys),
             "certificates": [[str(serial), to_builtins(issued)] for serial, issued in self.certificates.items()],
             "revoked_serials": [str(serial) for serial in self.revoked_serials],
             "sessions": to_builtins(self.sessions),
@@ -206,6 +221,7 @@ class ClusterState:
             raise IncompatibleSchemaError(f"its snapshot has schema version {version}, expected {SCHEMA_VERSION}")
         self.nodes = {node["name"]: from_builtins(node, EnrolledNode) for node in snapshot["nodes"]}
         self.tokens = {token["identifier"]: from_builtins(token, Token) for token in snapshot["tokens"]}
+        self.api_keys = from_builtins(snapshot.get("api_keys", {}), dict[str, ApiKey])
         self.certificates = {
             int(serial): from_builtins(issued, CertificateInfo) for serial, issued in snapshot["certificates"]
         }
@@ -233,6 +249,22 @@ class ClusterState:
     def _on_token_revoked(self, record: JournalRecord) -> None:
         self.tokens.pop(record.data["identifier"], None)
 
+    def _on_api_key_created(self, record: JournalRecord) -> None:
+        key = ApiKey(from_builtins(record.data["info"], ApiKeyInfo), record.data["digest"], record.data["address"])
+        self._drop_api_keys(lambda old: old.expires_at is not None and old.expires_at <= record.time)
+        self.api_keys[key.info.id] = key
+
+    def _on_api_key_revoked(self, record: JournalRecord) -> None:
+        self.api_keys.pop(record.data["identifier"], None)
+
+    def _on_api_keys_used(self, record: JournalRecord) -> None:
+        for identifier, used_at in record.data["times"].items():
+            if (key := self.api_keys.get(identifier)) is not None:
+                self.api_keys[identifier] = replace(key, info=replace(key.info, last_used_at=used_at))
+
+    def _drop_api_keys(self, matches: Callable[[ApiKeyInfo], bool]) -> None:
+        self.api_keys = {identifier: key for identifier, key in self.api_keys.items() if not matches(key.info)}
+
     def _on_certificate_issued(self, record: JournalRecord) -> None:
         issued = CertificateInfo(
             Role(record.data["role"]),
@@ -240,6 +272,8 @@ class ClusterState:
             record.data["expires"],
             record.data.get("digest", ""),
         )
+        # A name without a valid certificate can pass to another person.
+        self._drop_api_keys(lambda key: key.user == issued.name and self.get_role(key.user, record.time) is None)
         self.certificates = {serial: old for serial, old in self.certificates.items() if old.expires > record.time}
         self.certificates[int(record.data["serial"])] = issued
 

@@ -65,6 +65,7 @@ class RecoveryPlan:
     revoked_serials: tuple[int, ...] = ()
     revoked_tokens: tuple[str, ...] = ()
     removed_nodes: tuple[str, ...] = ()
+    revoked_api_keys: tuple[str, ...] = ()
 
     def describe(self) -> str:
         """Return the plan as text for the administrator."""
@@ -75,7 +76,7 @@ class RecoveryPlan:
             lines.append("To exclude one, run this command with --revoke NAME.")
         else:
             lines.append("No node or user will have access. Each needs a new token.")
-        lines.append("All tokens will be revoked. The certificates on this machine will be replaced.")
+        lines.append("All tokens and API keys will be revoked. The certificates on this machine will be replaced.")
         return "\n".join(lines)
 
 
@@ -111,6 +112,7 @@ def plan_recovery(home: Path, revoke: Collection[str] = ()) -> RecoveryPlan:
         revoked_serials=tuple(state.certificates.keys() - retained.keys()),
         revoked_tokens=tuple(state.tokens),
         removed_nodes=tuple(name for name in state.nodes if name in revoke),
+        revoked_api_keys=tuple(state.api_keys),
     )
 
 
@@ -150,6 +152,8 @@ def _record_plan(events: EventLog, plan: RecoveryPlan) -> None:
     )
     for identifier in plan.revoked_tokens:
         record("token-revoked", f"Token {identifier} was revoked", identifier=identifier)
+    for identifier in plan.revoked_api_keys:
+        record("api-key-revoked", f"API key {identifier} was revoked", identifier=identifier)
     for name in plan.removed_nodes:
         record("node-removed", f"{name} was removed", name)
     record("journal-recovered", "The journal was recovered", retained=plan.retained)

@@ -10,7 +10,7 @@ import msgspec
 
 from computemesh.exceptions import InvalidJobError
 from computemesh.models.batch import MAX_RESULT_SIZE, JobSpec
-from computemesh.models.inference import Answer, ModelSettings, parse_request
+from computemesh.models.inference import CONTEXT_EXCEEDED, Answer, ModelSettings, parse_request
 from computemesh.node_agent.batch.attempt import Attempt, AttemptHost, check_limits
 from computemesh.node_agent.batch.executors import TaskFailedError
 from computemesh.node_agent.inference.http import EngineError
@@ -88,7 +88,7 @@ def translate_error(error: EngineError, model: str, context: int) -> TaskFailedE
         )
     if "context" in str(error) and "exceed" in str(error):
         return InvalidRequestError(
-            f"The prompt exceeds the context length of {model}, which is at most {context:,} tokens. Shorten it, or "
+            f"{CONTEXT_EXCEEDED} of {model}, which is at most {context:,} tokens. Shorten it, or "
             f"ask an administrator to run `mesh models allow {model} --context TOKENS`."
         )
     return InvalidRequestError(f"{model} cannot run the request: {error}. Change the request, or use another model.")

@@ -73,6 +73,7 @@ async def test_malformed_bodies(api):
         re.sub(r"{\w+}", "desk", path)
         for path, methods in build_document(api.application)["paths"].items()
         if "application/json" in methods.get("post", {}).get("requestBody", {}).get("content", ())
+        and methods["post"]["security"] != [{"key": []}]  # See test_openai_api.py.
     ]
     assert {"/v1/why", "/v1/enroll", "/ui/session", "/ui/v1/nodes/desk/drain"} <= set(paths)
     surrogates = dict.fromkeys(("key", "name", "node", "request", "secret", "token"), "\ud800")

@@ -56,6 +56,7 @@ async def test_all_routes_are_documented(tmp_path):
         assert f"/ui/v1/nodes/{{name}}/{action}" in paths
     assert paths["/v1/tokens"]["post"]["security"] == [{"certificate": ["admin"]}]
     assert paths["/v1/enroll"]["post"]["security"] == []
+    assert paths["/v1/chat/completions"]["post"]["security"] == [{"key": []}]
     assert "101" in paths["/v1/agent"]["get"]["responses"]
     assert "application/octet-stream" in paths["/v1/wheels/{sha256}"]["put"]["requestBody"]["content"]
     assert "application/x-ndjson" in paths["/v1/events"]["get"]["responses"]["200"]["content"]

@@ -39,7 +39,7 @@ def mesh(tmp_path_factory):
 
 
 def open_session(mesh: MeshHarness, role: str) -> requests.Session:
-    """Return a session with a new certificate of `role`. Users and administrators also get a cookie."""
+    """Return a session with a new certificate of `role`. Users and administrators also get a cookie and an API key."""
     session, url = requests.Session(), f"https://{mesh.address}"
     session.verify = session.trust_env = False
     if role != "anonymous":
@@ -49,6 +49,7 @@ def open_session(mesh: MeshHarness, role: str) -> requests.Session:
     if role in ("user", "admin"):
         body = {"token": mesh.token(role)["token"]}
         session.post(f"{url}/ui/session", json=body, headers={"Origin": url}).raise_for_status()
+        session.headers["Authorization"] = f"Bearer {session.post(f'{url}/v1/api-keys', json={}).json()['secret']}"
     return session
 
 
