@@ -11,13 +11,14 @@ import click
 
 from computemesh.exceptions import ConfigurationError
 from computemesh.kernel.batch import cli as batch_cli
+from computemesh.kernel.inference import cli as inference_cli
 from computemesh.utils.cli_options import home_option
 
 KERNEL_NAME = "computemesh"
 LOGOS = ("logo-32x32.png", "logo-64x64.png", "logo-svg.svg")
 
 
-@click.group(commands=[batch_cli.submit, batch_cli.sql, batch_cli.jobs, batch_cli.credits_group])
+@click.group(commands=[batch_cli.submit, batch_cli.sql, batch_cli.jobs, batch_cli.credits_group, inference_cli.models])
 def commands() -> None:
     """Notebook commands."""
 

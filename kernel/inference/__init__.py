@@ -1,0 +1,1 @@
+"""The commands and the job helpers for language models."""
