@@ -18,7 +18,16 @@ KERNEL_NAME = "computemesh"
 LOGOS = ("logo-32x32.png", "logo-64x64.png", "logo-svg.svg")
 
 
-@click.group(commands=[batch_cli.submit, batch_cli.sql, batch_cli.jobs, batch_cli.credits_group, inference_cli.models])
+@click.group(
+    commands=[
+        batch_cli.submit,
+        batch_cli.sql,
+        batch_cli.jobs,
+        batch_cli.credits_group,
+        inference_cli.models,
+        inference_cli.generate,
+    ]
+)
 def commands() -> None:
     """Notebook commands."""
 

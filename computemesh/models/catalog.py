@@ -17,6 +17,7 @@ MAX_MESSAGE_LENGTH = 500
 MAX_PARALLEL = 256
 ENGINE_OVERHEAD = 100 * 10**6
 """Bytes that Ollama needs in addition to a model's weights and its attention cache."""
+UNREPORTED_PROBLEM = "has not reported its models"
 
 Size = Annotated[int, Meta(ge=0, lt=2**50)]
 Label = Annotated[str, Meta(max_length=200)]

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from computemesh.driver.catalog import rules
 from computemesh.exceptions import RequestRejectedError
 from computemesh.models.catalog import (
+    UNREPORTED_PROBLEM,
     CatalogEntry,
     Download,
     EngineKind,
@@ -23,7 +24,7 @@ from computemesh.models.inference import ModelSettings
 from computemesh.models.node import Node, NodeInfo
 from computemesh.placement.filters import EligibilityLimits, unschedulable_reasons
 
-UNREPORTED = ModelSupport(problem="has not reported its models")
+UNREPORTED = ModelSupport(problem=UNREPORTED_PROBLEM)
 
 
 @dataclass

@@ -81,6 +81,21 @@ def with_job_options(command: CommandT) -> CommandT:
     return command
 
 
+_SAMPLING_OPTIONS = (
+    click.option("--system", metavar="TEXT", help="The model's system prompt."),
+    click.option("--max-tokens", type=click.IntRange(1, 10**9), metavar="N", help="The maximum length of an answer."),
+    click.option("--temperature", type=click.FloatRange(0, 2), help="The randomness of an answer. 0 is greedy."),
+    click.option("--seed", type=click.IntRange(0, 2**31 - 1), metavar="N", help="The seed for sampling an answer."),
+)
+
+
+def with_sampling(command: CommandT) -> CommandT:
+    """Add the options of a request to a language model."""
+    for option in reversed(_SAMPLING_OPTIONS):
+        command = option(command)
+    return command
+
+
 def connect(home: Path | None, prefer_admin: bool = False) -> JobClient:
     """Return a client with the credentials in `home`, or by default with those of the environment."""
     from computemesh.net.api_client import DriverClient
@@ -126,6 +141,7 @@ def report_submission(client: JobClient, info: JobInfo, wait: bool, as_json: boo
 @click.command()
 @click.argument("arguments", nargs=-1, metavar="[SCRIPT] [-- ARGS...]")
 @click.option("--shell", metavar="COMMAND", help="Run a shell command instead of a script. ARGS become $1, $2, ...")
+@click.option("--model", metavar="MODEL", help="Send each payload to a language model instead of running a script.")
 @click.option("--payloads", type=click.File("rb"), help="A JSON array or JSON Lines of objects. Use - for stdin.")
 @with_wait
 @with_json
@@ -148,12 +164,14 @@ def report_submission(client: JobClient, info: JobInfo, wait: bool, as_json: boo
 @click.option("--no-env", is_flag=True, help="Use the nodes' own Python instead of the packages of this one.")
 @click.option("--image", default="", metavar="NAME", help="Run in this container image instead of an environment.")
 @click.option("--allow-network", is_flag=True, help="Give the containers network access.")
+@with_sampling
 @with_job_options
 @with_requirements
 @with_home
 def submit(
     arguments: tuple[str, ...],
     shell: str | None,
+    model: str | None,
     payloads: BinaryIO | None,
     name: str,
     wait: bool,
@@ -165,6 +183,10 @@ def submit(
     no_env: bool,
     image: str,
     allow_network: bool,
+    system: str | None,
+    max_tokens: int | None,
+    temperature: float | None,
+    seed: int | None,
     timeout: float,
     cpu_timeout: float,
     retries: int,
@@ -172,23 +194,54 @@ def submit(
     home: Path | None,
     **requirements: str | tuple[str, ...] | None,
 ) -> None:
-    """Queue a Python script or a shell command, with one task per payload.
+    """Queue a Python script, a shell command or prompts, with one task per payload.
 
     A task reads its payload from stdin, and prints its result as JSON on the last line of stdout. The job continues
     after this command exits. With --wait, the exit code is 0 if all tasks succeed, 130 after Ctrl-C, and otherwise 1.
+
+    With --model, a payload is a JSON string, or an object such as {"prompt": "Hello"}. --system, --max-tokens,
+    --temperature and --seed are defaults for the payloads.
 
     \b
     mesh submit train.py --payloads grid.json --name grid --wait
     mesh submit train.py --input 'data/{file}' --payloads files.jsonl -- --epochs 3
     mesh submit --shell 'make report' --input . --output report.pdf
     mesh submit train.py --image docker.io/library/python:3.12
+    mesh submit --model llama3.2 --payloads prompts.jsonl --max-tokens 200
     """
     from computemesh.kernel.batch.inputs import InputFiles
     from computemesh.kernel.batch.payloads import parse_payloads
     from computemesh.kernel.batch.submission import build_tasks, collect_variables, format_description, submit_job
+    from computemesh.kernel.inference.jobs import add_defaults, build_job
     from computemesh.models.batch import ExecutorKind, JobRequest, JobSpec
     from computemesh.models.requirements import parse_requirement
 
+    requirement = parse_requirement({key: value for key, value in requirements.items() if value != ()})
+    sampling = {"system": system, "max_tokens": max_tokens, "temperature": temperature, "seed": seed}
+    source = getattr(payloads, "name", "<stdin>")
+    if model is not None:
+        unsupported = {
+            "a script or arguments": arguments,
+            "--shell": shell is not None,
+            "--input": inputs,
+            "--output": outputs,
+            "--env": settings,
+            "--pass-env": pass_env,
+            "--no-env": no_env,
+            "--image": image,
+            "--allow-network": allow_network,
+            "--cpu-timeout": cpu_timeout,
+        }
+        if option := next((label for label, value in unsupported.items() if value), ""):
+            raise click.UsageError(f"--model runs no command, so it cannot be used with {option}.")
+        if payloads is None:
+            raise click.UsageError("--model needs --payloads FILE. For one prompt, use `mesh generate`.")
+        prompts = add_defaults(parse_payloads(payloads.read(), source, string_field="prompt"), sampling)
+        client, job = connect(home), build_job(model, prompts, requirement, timeout, retries, name, idempotency_key)
+        report_submission(client, client.submit(job), wait, as_json)
+        return
+    if option := next((key for key, value in sampling.items() if value is not None), ""):
+        raise click.UsageError(f"--{option.replace('_', '-')} needs --model. Put the options of a script after --.")
     environments = [text for text in settings if "=" not in text]
     if len(environments) + no_env > 1 or "" in environments:
         raise InvalidJobError("Select one environment with --env NAME, or --no-env. A variable needs --env NAME=VALUE.")
@@ -201,15 +254,15 @@ def submit(
         sources, arguments = files.add_script(Path(arguments[0])), arguments[1:]
         executor, command = ExecutorKind.SCRIPT, sources[0].path
     else:
-        raise click.UsageError("Pass a script, or --shell COMMAND.")
-    objects = [b"{}"] if payloads is None else parse_payloads(payloads.read(), getattr(payloads, "name", "<stdin>"))
+        raise click.UsageError("Pass a script, or --shell COMMAND, or --model MODEL.")
+    objects = [b"{}"] if payloads is None else parse_payloads(payloads.read(), source)
     shared, tasks = build_tasks(files, objects, inputs, sources)
     spec = JobSpec(
         executor,
         command,
         arguments,
         variables=collect_variables((text for text in settings if "=" in text), pass_env),
-        requirement=parse_requirement({key: value for key, value in requirements.items() if value != ()}),
+        requirement=requirement,
         timeout=timeout,
         cpu_timeout=cpu_timeout,
         retries=retries,
@@ -336,6 +389,8 @@ def status(job: str, as_json: bool, home: Path | None) -> None:
     info = handle.info
     (terminal.print_json if as_json else terminal.show_status)(info)
     can_read_tasks = info.kind != SDK_KIND and info.user == client.driver.identity.name
+    if not as_json and can_read_tasks:
+        terminal.show_tokens(client, info)
     if not as_json and info.counts.failed and not info.error and can_read_tasks:
         terminal.show_errors(islice(client.iterate_tasks(info.id, TaskState.FAILED), 5000))
 

@@ -16,8 +16,10 @@ from computemesh.models.batch import get_cost
 _SPACE = re.compile(r"[ \t\r\n]*")
 
 
-def parse_payloads(data: bytes, source: str) -> list[bytes]:
+def parse_payloads(data: bytes, source: str, string_field: str = "") -> list[bytes]:
     """Return each payload as one line of JSON. Numbers and strings keep their exact text.
+
+    With `string_field`, a JSON string stands for an object that has it as this field.
 
     Raises
     ------
@@ -48,6 +50,8 @@ def parse_payloads(data: bytes, source: str) -> list[bytes]:
         try:
             end = decoder.raw_decode(text, start)[1]
             payload = msgspec.json.format(text[start:end].encode(), indent=0)
+            if string_field and payload.startswith(b'"'):
+                payload = msgspec.json.encode({string_field: msgspec.Raw(payload)})
             get_cost(index, payload)
         except InvalidJobError as error:
             fail(start, str(error))

@@ -18,6 +18,7 @@ from computemesh.exceptions import DriverUnreachableError
 from computemesh.kernel.batch.handle import BatchJob
 from computemesh.kernel.batch.results import escape_text, format_counts, to_record, to_table
 from computemesh.kernel.batch.sql_job import SqlJob
+from computemesh.kernel.inference.jobs import MODEL_KINDS, describe_tokens, to_answer_table
 from computemesh.models.batch import SDK_KIND, JobInfo, TaskInfo, TaskState
 from computemesh.models.credits import CreditSettings, CreditSummary, Transfer
 from computemesh.net.job_client import RETRY_DELAY, JobClient
@@ -26,6 +27,8 @@ from computemesh.utils.formatting import escape_control_characters, format_count
 MAX_CELL_WIDTH = 60
 MAX_SHOWN_ERRORS = 5
 MAX_SHOWN_ROWS = 1000
+MAX_STATUS_SIZE = 5 * 10**6
+"""Characters of tasks that ``mesh jobs status`` reads to count tokens."""
 LOG_INTERVAL = 10.0
 """Seconds between progress lines if stderr is not a terminal."""
 
@@ -86,6 +89,19 @@ def show_status(job: JobInfo) -> None:
             click.echo(f"{label:<12} {_indent(text, 13)}")
 
 
+def show_tokens(client: JobClient, job: JobInfo) -> None:
+    """Print the token totals of a model job, unless that requires a large download."""
+    if job.kind not in MODEL_KINDS or not job.counts.succeeded:
+        return
+    tasks, size = [], 0
+    for task in client.iterate_tasks(job.id, TaskState.SUCCEEDED):
+        tasks.append(task)
+        if (size := size + len(task.payload_json) + len(task.result_json)) > MAX_STATUS_SIZE:
+            click.echo(f"{'tokens':<12} Run `mesh jobs results {job.id}` to count them.")
+            return
+    click.echo(f"{'tokens':<12} {describe_tokens(tasks)}")
+
+
 def show_errors(tasks: Iterable[TaskInfo]) -> None:
     """Print the first distinct errors to stderr."""
     indexes: dict[str, list[int]] = {}
@@ -111,12 +127,16 @@ def show_results(job: BatchJob, tasks: Sequence[TaskInfo], as_json: bool, as_csv
         escape = escape_control_characters if sys.stdout.isatty() else str
         sys.stdout.write(_format_csv_line(map(escape, columns)))
         sys.stdout.writelines(_format_csv_line(escape(_format_cell(cell)) for cell in row) for row in rows)
+    elif job.kind in MODEL_KINDS:
+        print_table(*to_answer_table(tasks))
     else:
         columns, rows = to_table(tasks)
         # The last two columns are the seconds and the error, which `show_errors` prints in full.
         cells = ([*row[:-2], task.seconds and round(task.seconds, 2)] for row, task in zip(rows, tasks, strict=True))
         print_table(columns[:-1], cells)
     sys.stdout.flush()
+    if job.kind in MODEL_KINDS:
+        click.echo(f"Tokens: {describe_tokens(tasks)}", err=True)
     if all(task.state is TaskState.SUCCEEDED for task in tasks):
         return 0
     show_errors(tasks)
@@ -203,6 +223,8 @@ class _ProgressLog:
 def show_logs(client: JobClient, job: BatchJob, task: int | None, follow: bool, as_json: bool) -> None:
     """Print the log of a job or of one task. With `follow`, continue until it has finished."""
     formatter, after, connected = job.create_log_formatter(task), 0, True
+    if job.kind in MODEL_KINDS:
+        click.echo(f"Models write no log. `mesh jobs results {job.id}` prints the answers.", err=True)
     while True:
         try:
             # The state is read first, so that the last pass prints the complete log.
