@@ -10,6 +10,8 @@ from .kernel.client.connection import connect as connect
 from .kernel.client.decorator import task as task
 from .kernel.client.env_vars import set_env_vars as set_env_vars
 from .kernel.client.futures import MeshFuture as MeshFuture
+from .kernel.client.inference import embed as embed
+from .kernel.client.inference import generate as generate
 from .kernel.client.jobs import Job as Job
 from .kernel.client.jobs import job as job
 from .kernel.client.jobs import jobs as jobs

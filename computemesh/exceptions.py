@@ -15,6 +15,7 @@
     ├── AgentNotRunningError
     ├── JobNotFoundError
     ├── JobFailedError
+    │   └── IncompleteAnswersError
     ├── SerializationError
     ├── WorkspaceError
     ├── TaskInterruptedError
@@ -91,6 +92,24 @@ class JobNotFoundError(ComputeMeshError, LookupError):
 
 class JobFailedError(ComputeMeshError):
     """A task of a batch job failed or was cancelled."""
+
+
+class IncompleteAnswersError(JobFailedError):
+    """Some items of `computemesh.generate` or `computemesh.embed` have no answer.
+
+    Attributes
+    ----------
+    job : str
+        The ID of the job.
+    failed : list of int
+        The positions of these items.
+    results : object
+        The value that the function would have returned, with None or NaN for these items.
+    """
+
+    job: str
+    failed: list[int]
+    results: object
 
 
 class SerializationError(ComputeMeshError, TypeError):

@@ -3,18 +3,15 @@
 from __future__ import annotations
 
 import os
-import time
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Literal, overload
 
 from computemesh.exceptions import InvalidJobError
-from computemesh.kernel.batch.results import escape_text, format_counts
 from computemesh.kernel.batch.sql_job import SqlJob, check_destination, submit_sql
 from computemesh.kernel.client.connection import get_open_mesh
 from computemesh.kernel.client.options import validate_options
-from computemesh.kernel.display.map_progress import create_progress_renderer
-from computemesh.kernel.display.progress import Progress, format_elapsed
-from computemesh.models.batch import ExecutorKind, JobInfo, JobRequest, JobSpec
+from computemesh.kernel.display.job_progress import show_job_progress
+from computemesh.models.batch import ExecutorKind, JobRequest, JobSpec
 from computemesh.models.requirements import parse_requirement
 from computemesh.net.api_client import DriverClient
 from computemesh.net.job_client import JobClient
@@ -123,7 +120,7 @@ def sql(
     job = submit_sql(client, request, _list_paths(files), combine, per_file, types, _list_paths(inputs))
     if not wait:
         return job
-    _show_progress(job)
+    show_job_progress(job, lambda: f"The job keeps running. Call mesh.job({job.id!r}).result() or .cancel().")
     if out is None:
         return job.to_dataframe()
     job.to_parquet(out)
@@ -132,20 +129,3 @@ def sql(
 
 def _list_paths(files: Files) -> list[str]:
     return [os.fspath(path) for path in ([files] if isinstance(files, str | os.PathLike) else files)]
-
-
-def _show_progress(job: SqlJob) -> None:
-    renderer, start = create_progress_renderer(), time.monotonic()
-
-    def update(info: JobInfo, reason: str) -> None:
-        counts = info.counts
-        running = dict.fromkeys(range(counts.running), "the mesh")
-        seconds = time.monotonic() - start
-        renderer.progress(Progress(counts.total, counts.finished, counts.failed, running, seconds, escape_text(reason)))
-
-    try:
-        counts = job.wait(progress=update).counts
-    except KeyboardInterrupt:
-        renderer.finished(f"The job keeps running. Call mesh.job({job.id!r}).result() or .cancel().")
-        raise
-    renderer.finished(f"{job.id}: {format_counts(counts)} in {format_elapsed(time.monotonic() - start)}")
