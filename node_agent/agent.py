@@ -302,7 +302,13 @@ class Agent:
             "tasks": self.allocations.running_tasks,
             "allocations": [{**asdict(item.describe()), "user": item.user} for item in self.allocations],
             "batch_tasks": [
-                {"user": item.task.user, "job": item.task.job, "index": item.task.index, "image": item.image}
+                {
+                    "user": item.task.user,
+                    "job": item.task.job,
+                    "index": item.task.index,
+                    "image": item.image,
+                    "model": item.model,
+                }
                 for item in self.allocations.batch.attempts
             ],
             "pid": os.getpid(),

@@ -66,6 +66,8 @@ class Attempt(ABC):
         """The root of the task's process tree, once it runs."""
         self.image = ""
         """The container image, once the job's settings are known."""
+        self.model = ""
+        """The language model of a model task."""
         self._seconds = 0.0
         self._outputs: list[JobFile] = []
         self._unsent, self._tail = bytearray(), ""

@@ -123,7 +123,10 @@ def status(as_json: bool, home: Path | None) -> None:
     for allocation in reply.get("allocations", ()):
         usage = f"{format_count(allocation['slots'], 'slot')}, {format_count(allocation['running'], 'task')}"
         click.echo(f"  {allocation['user']} (cluster {allocation['cluster']}): {allocation['state']}, {usage}")
-    jobs = Counter((task["user"], task["job"], task.get("image")) for task in reply.get("batch_tasks", ()))
+    batch = reply.get("batch_tasks", ())
+    for (user, model), count in Counter((task["user"], task["model"]) for task in batch if task.get("model")).items():
+        click.echo(f"  {user}: {format_count(count, 'request')} to the model {model}")
+    jobs = Counter((task["user"], task["job"], task.get("image")) for task in batch if not task.get("model"))
     for (user, job, image), count in jobs.items():
         click.echo(f"  {user} ({job}): {format_count(count, 'batch task')}{f' in the image {image}' if image else ''}")
     if reply["policy_error"]:
@@ -368,6 +371,12 @@ def _update_policy(home: Path | None, field: str, value: object) -> None:
 )
 @click.option("--site", default="", help="Location of this machine, such as london/floor2.")
 @click.option("--pool", "pools", multiple=True, help="Add this node to a pool. Can be repeated.")
+@click.option(
+    "--ollama-url",
+    default="",
+    metavar="URL",
+    help="Answer model requests with your own Ollama server, such as http://127.0.0.1:11434. `none` forgets the URL.",
+)
 @click.option("--install-service", is_flag=True, help="Run the agent as a background service and return.")
 @click.option("--plain-logs", is_flag=True, help="Log to stderr instead of showing a status line.")
 @click.option("--self-test", is_flag=True, hidden=True, help="Exit as soon as the driver accepts this agent.")
@@ -387,6 +396,7 @@ def join(
     timeout: str,
     site: str,
     pools: tuple[str, ...],
+    ollama_url: str,
     install_service: bool,
     plain_logs: bool,
     self_test: bool,
@@ -398,8 +408,8 @@ def join(
     address, or discovers the driver on the local network. The agent runs until you press Ctrl-C or run `mesh leave`.
 
     The first join requires --token and --ca. An administrator gets the full command from `mesh token create`. After
-    that, `mesh join` alone is enough: --cpu, --threads, --memory, --timeout, --site, --pool, --dedicated and
-    --allow-unsandboxed are remembered.
+    that, `mesh join` alone is enough: --cpu, --threads, --memory, --timeout, --site, --pool, --dedicated,
+    --ollama-url and --allow-unsandboxed are remembered.
     """
     from computemesh import config
 
@@ -422,6 +432,7 @@ def join(
         tailscale,
         self_test,
         allow_unsandboxed,
+        ollama_url,
     )
     if timeout:
         _write_policy(home_directory(home) / "policy.toml", "batch-timeout", timeout)

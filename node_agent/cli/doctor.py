@@ -1,4 +1,4 @@
-"""``mesh doctor``, which checks workspaces, containers and migration. Deferred imports keep ``mesh --help`` fast."""
+"""``mesh doctor``, which checks the optional features of a node. Deferred imports keep ``mesh --help`` fast."""
 
 from __future__ import annotations
 
@@ -7,6 +7,10 @@ import sys
 from pathlib import Path
 
 import click
+
+from computemesh.utils.cli_options import with_home
+
+OLLAMA_DOWNLOAD = "https://ollama.com/download"
 
 
 @click.command()
@@ -25,8 +29,9 @@ import click
     help="With --enable-migration: the key printed on the first node. All nodes must use the same key.",
 )
 @click.option("--disable-migration", "disable", is_flag=True, help="Remove the migration service. Requires root.")
-def doctor(install: bool, enable: bool, users: tuple[str, ...], key: str, disable: bool) -> None:
-    """Check whether tasks on this machine can mount workspaces, run containers and migrate, or set that up.
+@with_home
+def doctor(install: bool, enable: bool, users: tuple[str, ...], key: str, disable: bool, home: Path | None) -> None:
+    """Check whether this machine supports workspaces, containers, language models and migration, or set that up.
 
     The checks make a test mount, start a container, and snapshot and restore a small process. The exit status is 1 if
     migration is not available. Migration is optional: all other features work without it.
@@ -44,6 +49,7 @@ def doctor(install: bool, enable: bool, users: tuple[str, ...], key: str, disabl
             if sys.platform == "linux":
                 _check_workspaces(install)
                 _check_containers()
+            _check_models(home)
             _check_migration(install)
     except MigrationError as error:
         summary = "Cannot configure the migration service" if enable or disable else "Migration is not available"
@@ -87,6 +93,70 @@ def _check_containers() -> None:
         click.echo(f"Containers are not available: {reason}.")
     else:
         click.echo("Podman works. Containers run if the policy field `images` allows them.")
+
+
+def _check_models(home: Path | None) -> None:
+    from computemesh.exceptions import ConfigurationError
+    from computemesh.node_agent.cli import join
+    from computemesh.security.credentials import home_directory
+
+    try:
+        saved = join.load_saved_options(home_directory(home) / join.OPTIONS_FILE)
+        server = join.select_ollama_server(saved.get("ollama_url", ""))
+    except ConfigurationError as error:
+        click.echo(f"Language models are not available. {error}")
+        return
+    if server:
+        _check_server(server)
+    if sys.platform == "linux":
+        _check_engines(needs_ollama=not server)
+    elif not server:
+        click.echo(
+            "Language models (optional) need your own Ollama server on this system. Install it from "
+            f"{OLLAMA_DOWNLOAD}, and run `mesh join --ollama-url http://127.0.0.1:11434`."
+        )
+
+
+def _check_server(url: str) -> None:
+    import asyncio
+
+    from computemesh.node_agent.inference.engines import ExternalEngine
+    from computemesh.utils.formatting import escape_control_characters, format_count
+
+    asyncio.run((engine := ExternalEngine(url)).refresh())
+    if engine.problem:
+        click.echo(f"This machine {escape_control_characters(engine.problem)}. Start it at {url}, or change the URL.")
+    else:
+        click.echo(f"Your Ollama server at {url} has {format_count(len(engine.list_models()), 'model')}.")
+
+
+def _check_engines(needs_ollama: bool) -> None:
+    import tempfile
+
+    from computemesh.node_agent.inference.process import explain_missing_isolation, find_program
+    from computemesh.node_agent.resources.sandbox import select_sandbox
+
+    location = "on PATH or in computemesh.agent.models.programs"
+    if needs_ollama and (ollama := find_program("ollama")):
+        click.echo(f"Ollama is at {ollama}.")
+    elif needs_ollama:
+        click.echo(
+            f"Ollama (optional, for language models) is not {location}. Install it from {OLLAMA_DOWNLOAD}, or name a "
+            "running server with `mesh join --ollama-url URL`."
+        )
+    if missing := [name for name in ("llama-server", "rpc-server") if find_program(name) is None]:
+        click.echo(
+            f"llama.cpp (optional, for models that span several nodes) has no {' and no '.join(missing)} {location}. "
+            "Build https://github.com/ggml-org/llama.cpp with -DGGML_RPC=ON, in the same version on all nodes."
+        )
+    else:
+        click.echo(f"llama.cpp with RPC is at {find_program('llama-server')}.")
+    with tempfile.TemporaryDirectory(prefix="computemesh-doctor-") as home:
+        problem = explain_missing_isolation(select_sandbox(Path(home), 2**30))
+    if problem:
+        click.echo(f"The agent cannot start these engines: this machine {problem}. Install the package bubblewrap.")
+    else:
+        click.echo("Bubblewrap can isolate these engines.")
 
 
 def _install_fuse() -> None:

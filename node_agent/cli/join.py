@@ -16,7 +16,9 @@ from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from pathlib import Path
 from random import Random
+from typing import Any
 
+import dask.config
 import psutil
 
 from computemesh import config
@@ -36,6 +38,7 @@ from computemesh.node_agent.agent import AgentConfig, create_agent
 from computemesh.node_agent.control_server import send_command
 from computemesh.node_agent.deploy.install import current_installation, get_install_paths, is_root
 from computemesh.node_agent.deploy.upgrade import pop_upgrade_events, switch_version
+from computemesh.node_agent.inference.engines import connect_to_server
 from computemesh.node_agent.logs import configure_agent_logging
 from computemesh.node_agent.monitor.gpu import find_gpus
 from computemesh.node_agent.monitor.inventory import collect_node_info, get_core_speed, get_cpu_model
@@ -62,8 +65,10 @@ from computemesh.utils.concurrency import LockHeldError, file_lock
 logger = logging.getLogger("computemesh.node_agent")
 
 
-SAVED_OPTIONS = ("dedicated", "threads", "cpu", "memory", "site", "pools", "allow_unsandboxed")
+SAVED_OPTIONS = ("dedicated", "threads", "cpu", "memory", "site", "pools", "allow_unsandboxed", "ollama_url")
 """Options that are remembered for the next join."""
+NO_SERVER = "none"
+"""The value of ``--ollama-url`` that discards the saved URL."""
 OPTIONS_FILE = "node/join-options.json"
 AGENT_FILES = ("policy.toml", "logs/agent.log*", "logs/worker.log*", "logs/launchd.log")
 """The agent's files in the home directory, apart from ``node`` and ``work``."""
@@ -88,6 +93,7 @@ class JoinOptions:
     tailscale: bool = False
     self_test: bool = False
     allow_unsandboxed: bool | None = None
+    ollama_url: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,6 +113,13 @@ def parse_resources(options: JoinOptions) -> SharedResources:
         parse_memory_limit(psutil.virtual_memory().total, options.memory),
         tuple(parse_requirement({"pool": pool}).pool for pool in options.pools),
     )
+
+
+def select_ollama_server(url: str) -> str:
+    """Return the owner's server, if any, given ``--ollama-url``. Raise `ConfigurationError` if it is invalid."""
+    if server := (url if url != NO_SERVER else "") or str(config.get("agent.models.server")):
+        connect_to_server(server)  # This only parses the URL.
+    return server
 
 
 def run_agent(options: JoinOptions, home: Path | None) -> None:
@@ -131,6 +144,7 @@ def join_as_service(options: JoinOptions, home: Path | None) -> str:
     service, definition = get_default_service(directory)
     merged = merge_saved_options(options, directory / OPTIONS_FILE)
     parse_resources(merged)
+    select_ollama_server(merged.ollama_url)
     _check_enrollment(merged, directory / "node")
     # A running service would hold the lock on the home directory and keep running its old version.
     uninstall(definition)
@@ -155,20 +169,23 @@ def _lock_home(directory: Path) -> Iterator[None]:
 
 def merge_saved_options(options: JoinOptions, file: Path) -> JoinOptions:
     """Fill in omitted options from the previous join. Raise `ConfigurationError` if `file` is unreadable."""
+    defaults = {name: value for name, value in load_saved_options(file).items() if not _is_set(getattr(options, name))}
+    if "pools" in defaults:
+        defaults["pools"] = tuple(defaults["pools"])
+    return replace(options, **defaults)
+
+
+def load_saved_options(file: Path) -> dict[str, Any]:
+    """Return the options of the previous join. Raise `ConfigurationError` if `file` is unreadable."""
     try:
         saved = json.loads(file.read_text("utf-8"))
-        defaults = {
-            name: saved[name] for name in SAVED_OPTIONS if name in saved and not _is_set(getattr(options, name))
-        }
+        return {name: saved[name] for name in SAVED_OPTIONS if name in saved}
     except FileNotFoundError:
-        return options
+        return {}
     except (OSError, ValueError, TypeError) as error:
         raise ConfigurationError(
             f"Cannot read the saved options in {file} ({error}). Delete the file and pass the options again."
         ) from None
-    if "pools" in defaults:
-        defaults["pools"] = tuple(defaults["pools"])
-    return replace(options, **defaults)
 
 
 def _is_set(value: object) -> bool:
@@ -188,6 +205,7 @@ def _run(cli_options: JoinOptions, directory: Path) -> Path | None:
     lower_priority = lowers_priority()
     options = merge_saved_options(cli_options, directory / OPTIONS_FILE)
     resources = parse_resources(options)
+    dask.config.set({"computemesh.agent.models.server": select_ollama_server(options.ollama_url)})
     share, memory = resources.share, resources.memory
     configure_agent_logging(directory / "logs", on_stderr=options.plain_logs)
     identity = load_or_enroll(options, directory / "node")

@@ -40,7 +40,7 @@ class ModelAttempt(Attempt):
     def __init__(self, task: StartTask, spec: JobSpec, models: ModelManager, host: AttemptHost) -> None:
         super().__init__(task, host)
         self._spec, self._settings, self._models = spec, spec.model or ModelSettings(digest=""), models
-        self._offset = 0
+        self.model, self._offset = spec.command, 0
 
     async def _run(self) -> str:
         task, spec = self.task, self._spec

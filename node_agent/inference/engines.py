@@ -326,7 +326,7 @@ def connect_to_server(url: str) -> Ollama:
         host, valid = None, False
     if not valid or not host:
         raise ConfigurationError(
-            f"Invalid Ollama server {url!r} in computemesh.agent.models.server. Use a URL such as "
+            f"Invalid Ollama server {url!r} in --ollama-url or computemesh.agent.models.server. Use a URL such as "
             f"http://{LOOPBACK}:{OLLAMA_PORT}."
         )
 

@@ -38,10 +38,21 @@ def test_doctor_rejects_unused_options(arguments: str, message: str) -> None:
     assert message in result.output
 
 
-@pytest.mark.parametrize(("invalid", "message"), [({"memory": "lots"}, "lots"), ({"ca": ""}, "needs --ca")])
+@pytest.mark.parametrize(
+    ("invalid", "message"),
+    [({"memory": "lots"}, "lots"), ({"ca": ""}, "needs --ca"), ({"ollama_url": "ftp://x"}, "--ollama-url")],
+)
 def test_invalid_join_keeps_service(tmp_path, monkeypatch, invalid, message):
     monkeypatch.setattr(join, "get_default_service", lambda _home: (None, None))
     monkeypatch.setattr(join, "uninstall", lambda _definition: pytest.fail("The service was uninstalled."))
     options = join.JoinOptions("driver", "token", "ca", "desk", None, None, "", "", "", (), False)
     with pytest.raises(ConfigurationError, match=message):
         join.join_as_service(replace(options, **invalid), tmp_path)
+
+
+def test_ollama_url_is_saved(tmp_path):
+    file, options = tmp_path / "options.json", join.JoinOptions("", "", "", "", None, None, "", "", "", (), False)
+    for given, expected in (("localhost:1", "localhost:1"), ("", "localhost:1"), ("none", ""), ("", "")):
+        merged = join.merge_saved_options(replace(options, ollama_url=given), file)
+        join.save_options(merged, file)
+        assert join.select_ollama_server(merged.ollama_url) == expected
