@@ -129,7 +129,8 @@ def test_example_notebook(session, name: str):
 def test_examples_covered_and_without_outputs():
     files = {file.stem: file for file in NOTEBOOKS.glob("*.ipynb")}
     # The quickstart is typed below, and executed in test_notebook_workflow. test_local_mesh runs the demo.
-    assert set(files) == {*PARAMETERS, "quickstart", "demo"}
+    # test_models_cli runs the example that needs language models.
+    assert set(files) == {*PARAMETERS, "quickstart", "demo", "language_models"}
     for name, file in files.items():
         notebook = nbformat.read(file, as_version=4)
         nbformat.validate(notebook)
