@@ -49,7 +49,8 @@ def test_undecodable_service_output():
 @pytest.mark.parametrize(("command", "message"), [("doctor", "only Linux"), ("up", "does not run on Windows")])
 def test_unsupported_command_on_windows(command, message, tmp_path):
     code = f"""
-import sys, distributed, filelock, psutil, tempfile  # These check the platform on import.
+import sys, sysconfig, distributed, filelock, psutil, tempfile  # These check the platform on import.
+sysconfig.get_paths()
 from computemesh.cli import mesh
 mesh.list_commands(None)
 sys.platform = "win32"

@@ -21,10 +21,8 @@ import msgspec
 from computemesh.models.workspace import WORKSPACE_VARIABLE, AccessMode, DirectoryAccess, WorkspaceAccess, is_inside
 from computemesh.node_agent.migration import MigrationError
 from computemesh.node_agent.migration.container.environment import CREDENTIALS_DIRECTORY, RUNTIME_MOUNT
-from computemesh.node_agent.migration.container.launcher import drop_to_task_user
 from computemesh.node_agent.migration.container.mounts import TASK_MOUNT, WORKER_MOUNT, Bind, ContainerConfig, enter
 from computemesh.node_agent.platforms.linux import namespaces
-from computemesh.node_agent.workspace import filesystem
 from computemesh.node_agent.workspace.access import RESERVED_DIRECTORIES, RESERVED_TREES
 from computemesh.node_agent.workspace.mount import find_fuse_library, mount_fuse
 from computemesh.sandbox.layers import FUSE_DEVICE
@@ -99,6 +97,10 @@ def mount_workspace(container: ContainerConfig, module_command: Sequence[str]) -
 
 
 def _main() -> None:
+    # These modules import fcntl, and the agent also imports this module on Windows.
+    from computemesh.node_agent.migration.container.launcher import drop_to_task_user
+    from computemesh.node_agent.workspace import filesystem
+
     container = msgspec.json.decode(sys.stdin.buffer.read(), type=ContainerConfig)
     # The container's files belong to the user, so all code is loaded first.
     filesystem.load_library(find_fuse_library())
