@@ -105,8 +105,9 @@ def describe_tokens(tasks: Iterable[TaskInfo]) -> str:
             prompt_tokens += answer.prompt_tokens
             completion_tokens += answer.completion_tokens
             cut += [str(task.index)] * (answer.finish_reason == "length")
+    which = "answer of task" if len(cut) == 1 else "answers of tasks"
     totals = f"{prompt_tokens:,} in prompts, {completion_tokens:,} in answers."
-    return f"{totals} A token limit has cut off the answer of task {format_names(cut)}." if cut else totals
+    return f"{totals} A token limit has cut off the {which} {format_names(cut)}." if cut else totals
 
 
 def to_answer_table(tasks: Iterable[TaskInfo]) -> tuple[list[str], list[list[object]]]:
