@@ -213,6 +213,18 @@ properties:
             type: [string, number]
             format: duration
             exclusiveMinimum: 0
+          max-group-size:
+            description: The largest number of nodes among which `mesh models plan` and `serve` divide one model.
+            type: integer
+            minimum: 1
+            maximum: 32
+          max-round-trip:
+            description: >-
+              The longest measured round trip between the head of a split model and another member. Each token takes
+              several round trips to each member.
+            type: [string, number]
+            format: duration
+            exclusiveMinimum: 0
       pools:
         description: >-
           Membership rules by pool name, such as `gpu: "vram >= 8GB"` or `night: "calendar('weekdays 18:00-08:00')"`.

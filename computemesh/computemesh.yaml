@@ -40,6 +40,8 @@ computemesh:
   models:
     file-limit: 200 GB
     queue-timeout: 3 minutes
+    max-group-size: 8
+    max-round-trip: 20 ms
   pools: {}
   sites: {}
   savings:

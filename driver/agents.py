@@ -17,6 +17,7 @@ from computemesh.driver.catalog.service import CatalogService
 from computemesh.driver.clusters.cluster import MAX_EVENT_SIZE, MAX_EVENTS_PER_MINUTE
 from computemesh.driver.clusters.service import ClusterService
 from computemesh.driver.environments.libraries import LibraryService
+from computemesh.driver.inference.survey import NodeSurvey
 from computemesh.driver.jobs.dispatcher import Dispatcher
 from computemesh.driver.nodes.policy import AdminPolicy
 from computemesh.driver.nodes.processes import ProcessService
@@ -43,7 +44,7 @@ from computemesh.protocol.agent import (
 from computemesh.protocol.base import Message, NodeEvent
 from computemesh.protocol.batch import ClaimTasks, TaskFinished, TaskOutput, TaskText
 from computemesh.protocol.codec import to_builtins
-from computemesh.protocol.inference import ModelReport
+from computemesh.protocol.inference import ModelReport, ProbeReport
 from computemesh.protocol.scheduler import WorkerDied
 from computemesh.versions import check_versions
 
@@ -66,6 +67,7 @@ class AgentService:
     libraries: LibraryService
     dispatcher: Dispatcher
     models: CatalogService
+    survey: NodeSurvey
     _event_limiter: RateLimiter = field(default_factory=lambda: RateLimiter(MAX_EVENTS_PER_MINUTE), init=False)
 
     def connect(self, name: str, hello: Hello, connection: AgentConnection) -> None:
@@ -147,6 +149,8 @@ class AgentService:
                 self.clusters.context.changed.set()
             case ModelReport():
                 self.models.handle_report(name, message)
+            case ProbeReport():
+                self.survey.handle_report(name, message)
             case ClaimTasks() | TaskOutput() | TaskText() | TaskFinished():
                 self.dispatcher.handle_message(name, message)
             case MigrationStatus():

@@ -27,6 +27,7 @@ from computemesh.driver.deploy.rolling_upgrade import UpgradeService
 from computemesh.driver.environments.libraries import LibraryService
 from computemesh.driver.environments.named import NamedEnvironments, list_used_wheels
 from computemesh.driver.environments.wheels import WheelStore
+from computemesh.driver.inference.plans import PLAN_CHECK_INTERVAL, PlanService
 from computemesh.driver.inference.requests import InferenceService
 from computemesh.driver.jobs.dispatcher import Dispatcher
 from computemesh.driver.jobs.files import JobFileStore
@@ -103,6 +104,7 @@ class Driver:
         dispatcher = Dispatcher(self._queue, files, self.models.catalog, nodes, events, send, reallocate)
         self.jobs = JobService(dispatcher, files, self.wheels, nodes, events)
         self.inference = InferenceService(self.jobs, self.models.catalog, nodes)
+        self.plans = PlanService(self.jobs, nodes, events, send)
         self.allocations = AllocationService(self.clusters, dispatcher.shares, dispatcher.count_running)
         self.agents = AgentService(
             events,
@@ -117,6 +119,7 @@ class Driver:
             self.libraries,
             dispatcher,
             self.models,
+            self.plans.survey,
         )
         self.wake_on_lan = WakeOnLan(
             nodes.get_all,
@@ -147,6 +150,7 @@ class Driver:
             _repeat(CHECK_INTERVAL, self.clusters.check),
             self.allocations.run(),
             self.jobs.dispatcher.run(),
+            _repeat(PLAN_CHECK_INTERVAL, self.plans.check),
             _repeat(REVOCATION_CHECK_INTERVAL, self.jobs.cancel_revoked, self.models.sync),
             _repeat(REVOCATION_CHECK_INTERVAL, self.auth.api_keys.end_invalid_requests),
             _repeat(MAINTENANCE_INTERVAL, self.auth.api_keys.save_uses),
@@ -166,6 +170,7 @@ class Driver:
         self.feed.stop()
         self.upgrades.stop()
         self.models.stop()
+        self.plans.close()
         await self.clusters.stop_all()
         self.auth.api_keys.save_uses()
         self.events.record("driver-stopped", "The driver was stopped")

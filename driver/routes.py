@@ -76,6 +76,7 @@ from computemesh.driver.api.openai import (
     UnsupportedHandler,
 )
 from computemesh.driver.api.openapi import OpenApiHandler
+from computemesh.driver.api.plans import PlansHandler, ServePlanHandler, StopPlanHandler
 from computemesh.driver.api.plots import DaskPlotHandler, DaskPlotSocket, DriverPlotTickets, PlotListHandler
 from computemesh.driver.api.quotas import QuotasHandler
 from computemesh.driver.api.savings import SavingsHandler
@@ -178,6 +179,9 @@ def create_api_application(driver: Driver, endpoint: DashboardEndpoint | None) -
         (r"/v1/catalog/remove", RemoveModelHandler, catalog),
         (r"/v1/catalog/allow", AllowModelHandler, catalog),
         (r"/v1/catalog/files/([^/]+)", ModelFileHandler, {"store": driver.models.files, **catalog}),
+        (r"/v1/plans", PlansHandler, {"plans": driver.plans}),
+        (r"/v1/plans/serve", ServePlanHandler, {"plans": driver.plans}),
+        (r"/v1/plans/stop", StopPlanHandler, {"plans": driver.plans}),
         (r"/v1/generate", GenerateHandler, {"inference": driver.inference}),
         (r"/metrics", MetricsHandler, {"nodes": nodes, "usage": driver.usage, **clusters, **jobs}),
         (r"/install.sh", InstallScriptHandler, {"installer": driver.installer}),

@@ -46,7 +46,7 @@ from computemesh.node_agent.workspace.support import WorkspaceSupport
 from computemesh.protocol import agent as messages
 from computemesh.protocol.base import Message, NodeEvent
 from computemesh.protocol.batch import BatchCommand
-from computemesh.protocol.inference import SetModels
+from computemesh.protocol.inference import ProbePeers, SetModels
 from computemesh.sandbox.layers import Sandbox
 from computemesh.security.allowlist import AllowlistUpdate
 from computemesh.security.credentials import Identity
@@ -239,6 +239,7 @@ class Agent:
             self.controller.set_admin_rules(message.rules)
         elif isinstance(message, AllowlistUpdate):
             self.migration.manager.update_allowlist(message)
+            self.allocations.models.groups.peers.update_allowlist(message)
         elif isinstance(message, messages.ConfigureAllocation):
             self.allocations.configure(message)
         elif isinstance(message, messages.SetAllocations):
@@ -250,6 +251,8 @@ class Agent:
             self.allocations.library.configure(message)
         elif isinstance(message, SetModels):
             self.allocations.models.configure(message)
+        elif isinstance(message, ProbePeers):
+            self.allocations.models.handle_probe(message)
         elif isinstance(message, messages.MigrationCommand):
             self.migration.manager.handle_message(message)
         elif isinstance(message, messages.ProcessCommand):

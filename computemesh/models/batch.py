@@ -63,6 +63,7 @@ class ExecutorKind(StrEnum):
     SHELL = "shell"  # A command line for ``sh -c``.
     SQL = "sql"  # A DuckDB query. `JobSpec.sql` has its settings.
     MODEL = "model"  # The name of a language model. Each payload is a `ModelRequest`.
+    MEMBER = "member"  # The name of a served model. The payload is a `MemberTask`. Only the driver submits these.
 
 
 class TaskState(StrEnum):
@@ -355,6 +356,8 @@ def validate_request(request: JobRequest) -> list[float]:
     InvalidJobError, InvalidRequirementError
         If a value is invalid.
     """
+    if request.spec.executor is ExecutorKind.MEMBER:
+        raise InvalidJobError("Only the driver submits the members of a plan. Use `mesh models serve`.")
     name = request.name
     if name and (not _NAME.fullmatch(name) or name.isdigit() or JOB_ID.fullmatch(name)):
         raise InvalidJobError(

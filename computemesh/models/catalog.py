@@ -159,6 +159,10 @@ class ModelSupport:
     allowed: tuple[Label, ...] | None = None
     """The owner's allowlist. None allows all models."""
     models: Annotated[tuple[NodeModel, ...], Meta(max_length=MAX_MODELS)] = ()
+    peer_port: Annotated[int, Meta(ge=0, lt=2**16)] = 0
+    """The port for the other members of a plan. 0 if the node cannot run llama.cpp."""
+    serving: Annotated[tuple[Label, ...], Meta(max_length=MAX_MODELS)] = ()
+    """The IDs of the plans for which the node takes requests as the head."""
 
     def find(self, name: str) -> NodeModel | None:
         """Return the model with this name, in any state."""

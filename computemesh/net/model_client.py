@@ -17,12 +17,15 @@ from computemesh.models.catalog import (
     PullRequest,
 )
 from computemesh.models.inference import Answer, GenerateEvent, GenerateRequest, ModelRequest, ModelUsage
+from computemesh.models.plans import Plan, PlanRequest, StopRequest
 from computemesh.net.api_client import DriverClient
 from computemesh.net.transfer import stream_lines, upload_file
 from computemesh.protocol.codec import from_builtins, to_builtins
 
 PULL_TIMEOUT = 120.0
 """Seconds to wait for the driver to read a model's manifest from its registry."""
+PLAN_TIMEOUT = 60.0
+"""Seconds to wait for the driver to measure the nodes."""
 
 
 class ModelClient:
@@ -74,6 +77,22 @@ class ModelClient:
     def allow(self, request: AllowRequest) -> None:
         """Allow or forbid requests to a model."""
         self.driver.post("/v1/catalog/allow", to_builtins(request))
+
+    def list_plans(self) -> list[Plan]:
+        """Return the active plans and the most recent other ones, newest first."""
+        return from_builtins(self.driver.get("/v1/plans"), list[Plan])
+
+    def plan(self, request: PlanRequest) -> Plan:
+        """Return which layers of a model would go to which node. An infeasible plan has a `Plan.problem`."""
+        return from_builtins(self.driver.post("/v1/plans", to_builtins(request), PLAN_TIMEOUT), Plan)
+
+    def serve(self, request: PlanRequest) -> Plan:
+        """Like `plan`, but also start the members of a feasible plan. Any user can do this."""
+        return from_builtins(self.driver.post("/v1/plans/serve", to_builtins(request), PLAN_TIMEOUT), Plan)
+
+    def stop(self, model: str) -> Plan:
+        """Stop serving a model, and return its last plan."""
+        return from_builtins(self.driver.post("/v1/plans/stop", to_builtins(StopRequest(model))), Plan)
 
     def generate(
         self, model: str, request: ModelRequest, on_text: Callable[[str], object] = lambda text: None, pool: str = ""

@@ -28,7 +28,7 @@ from computemesh.models.node import (
 from computemesh.models.workspace import WorkspaceSpec
 from computemesh.protocol.base import Message, NodeEvent
 from computemesh.protocol.batch import BatchCommand, BatchReport
-from computemesh.protocol.inference import ModelReport, SetModels
+from computemesh.protocol.inference import ModelReport, ProbePeers, ProbeReport, SetModels
 from computemesh.security.allowlist import AllowlistUpdate
 
 WORKER_DIED = "worker-died"
@@ -169,6 +169,7 @@ AgentToDriver = (
     | LibraryReport
     | BatchReport
     | ModelReport
+    | ProbeReport
 )
 
 # Driver to agent
@@ -351,6 +352,7 @@ DriverToAgent = (
     | SetAllocations
     | SetLibrary
     | SetModels
+    | ProbePeers
     | PolicyUpdate
     | WakePeer
     | Leave

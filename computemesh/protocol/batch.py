@@ -87,6 +87,8 @@ class StartTask(Message, frozen=True, kw_only=True, tag="start-task"):
     inputs: tuple[JobFile, ...] = ()
     spec: JobSpec | None = None
     """The settings of a model job, which are small. A request for them would delay the first token."""
+    plan: str = ""
+    """The plan whose group answers this request. The members hold the slots, so `slots` is 0."""
 
 
 class EndLeases(Message, frozen=True, kw_only=True, tag="end-leases"):

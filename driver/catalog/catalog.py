@@ -22,6 +22,7 @@ from computemesh.models.catalog import (
 )
 from computemesh.models.inference import ModelSettings
 from computemesh.models.node import Node, NodeInfo
+from computemesh.models.plans import Plan, PlanState
 from computemesh.placement.filters import EligibilityLimits, unschedulable_reasons
 
 UNREPORTED = ModelSupport(problem=UNREPORTED_PROBLEM)
@@ -37,6 +38,8 @@ class Catalog:
     entries: Mapping[str, CatalogEntry] = field(default_factory=dict)
     reports: Mapping[str, ModelSupport] = field(default_factory=dict)
     """The latest report of each node. It is kept while the node is offline."""
+    plans: Mapping[str, Plan] = field(default_factory=dict)
+    """The active plans, by model."""
 
     def get_support(self, node: str) -> ModelSupport:
         """Return the latest report of a node."""
@@ -69,6 +72,10 @@ class Catalog:
         """See `rules.explain_exclusion`."""
         entry = self.entries.get(name, CatalogEntry(name))
         return rules.explain_exclusion(entry, settings, info, self.get_support(info.name), installing)
+
+    def explain_prohibition(self, name: str, info: NodeInfo) -> str:
+        """See `rules.explain_prohibition`."""
+        return rules.explain_prohibition(self.entries.get(name, CatalogEntry(name)), info, self.get_support(info.name))
 
     def is_loaded(self, name: str, node: str) -> bool:
         """Return whether a node has a model in memory."""
@@ -109,6 +116,9 @@ class Catalog:
     def _locate(
         self, entry: CatalogEntry, settings: ModelSettings, node: Node, limits: EligibilityLimits
     ) -> ModelPlacement | None:
+        plan = self.plans.get(entry.name)
+        if plan and plan.state is PlanState.SERVING and any(member.node == node.name for member in plan.members):
+            return ModelPlacement(node.name, ModelState.READY, plan.digest, loaded=True)
         support = self.get_support(node.name)
         model, targeted = support.find(entry.name), rules.includes(entry.installed, node.info)
         if model is None and not targeted:

@@ -58,9 +58,19 @@ def get_memory(info: NodeInfo) -> int:
 
 def explain_refusal(entry: CatalogEntry, support: ModelSupport) -> str:
     """Return why a node uses a model under no circumstances, as a phrase that follows its name. Empty if it may."""
-    if support.allowed is not None and entry.name not in support.allowed:
-        return "does not allow the model in its owner's policy"
-    return support.problem
+    return _explain_owner_refusal(entry, support) or support.problem
+
+
+def explain_prohibition(entry: CatalogEntry, info: NodeInfo, support: ModelSupport) -> str:
+    """Return which allowlist keeps a model off a node, as a phrase that follows its name. Empty if none does."""
+    if not includes(entry.allowed, info):
+        return "is not on the model's allowlist"
+    return _explain_owner_refusal(entry, support)
+
+
+def _explain_owner_refusal(entry: CatalogEntry, support: ModelSupport) -> str:
+    refuses = support.allowed is not None and entry.name not in support.allowed
+    return "does not allow the model in its owner's policy" if refuses else ""
 
 
 def explain_exclusion(
@@ -70,9 +80,7 @@ def explain_exclusion(
 
     With `installing`, a node that is yet to install the model counts as able.
     """
-    if not includes(entry.allowed, info):
-        return "is not on the model's allowlist"
-    if refusal := explain_refusal(entry, support):
+    if refusal := explain_prohibition(entry, info, support) or support.problem:
         return refusal
     model, managed = support.find(entry.name), support.engine is EngineKind.MANAGED
     if managed and not includes(entry.installed, info):

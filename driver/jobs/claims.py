@@ -14,8 +14,10 @@ from computemesh.driver.catalog.catalog import Catalog
 from computemesh.driver.jobs import placement
 from computemesh.driver.jobs.model import ActiveJob, Lease
 from computemesh.driver.jobs.model_capacity import ModelCapacity
-from computemesh.driver.jobs.queue import Transaction
+from computemesh.driver.jobs.queue import QueueState, Transaction
+from computemesh.models.batch import ExecutorKind
 from computemesh.models.node import NodeInfo
+from computemesh.models.plans import Plan, PlanState
 from computemesh.protocol.batch import StartTask
 
 MAX_CLAIMS = 500
@@ -39,6 +41,8 @@ class ClaimLimits:
     usage: Mapping[str, float]
     """By user, the recent slot seconds of batch tasks."""
     catalog: Catalog = field(default_factory=Catalog)
+    served: Mapping[str, Plan] = field(default_factory=dict)
+    """See `JobShares.find_served`."""
 
 
 def get_speed(info: NodeInfo) -> float:
@@ -49,6 +53,21 @@ def get_speed(info: NodeInfo) -> float:
 def get_size(job: ActiveJob) -> Resources:
     """Return the resources of each task of a job."""
     return get_task_size(job.spec.slots, job.spec.requirement.ram, job.spec.requirement.gpu)
+
+
+def select_served(state: QueueState, limits: ClaimLimits) -> list[tuple[ActiveJob, Plan]]:
+    """Return the job whose task each idle group answers next. Waiting clients come first. Batch jobs take turns."""
+    waiting = [job for key in limits.served if (job := state.jobs.get(key)) is not None and job.counts.pending]
+    busy, selected = {lease.plan for lease in state.leases.values()} if waiting else set(), []
+    for job in sorted(waiting, key=lambda job: (not job.spec.interactive, job.counts.finished, job.number)):
+        plan = limits.served[job.id]
+        head, members = plan.members[0].node, [state.jobs.get(member.job) for member in plan.members]
+        intact = plan.state is PlanState.SERVING and all(item and item.counts.running for item in members)
+        ready = head in limits.nodes and head in limits.offers and plan.id in limits.catalog.get_support(head).serving
+        if intact and ready and plan.id not in busy:
+            busy.add(plan.id)
+            selected.append((job, plan))
+    return selected
 
 
 class ClaimRound:
@@ -72,6 +91,11 @@ class ClaimRound:
 
     def run(self) -> Iterator[tuple[str, StartTask]]:
         """Yield each new lease with its node. The fastest nodes choose first."""
+        for plan in self._limits.catalog.plans.values():
+            yield from self._claim_group(plan)
+        for job, plan in select_served(self._state, self._limits):
+            if task := self._transaction.claim(job.id, plan.members[0].node, plan=plan.id):
+                yield plan.members[0].node, task
         nodes, grants = self._limits.nodes, self._limits.grants
         shares = [(user, node) for user in self._jobs for node in grants.get(user, ()) if node in nodes]
         shares.sort(key=lambda share: (-get_speed(nodes[share[1]]), share[1]))
@@ -86,7 +110,28 @@ class ClaimRound:
                     self._count(self._state.leases[task.lease])
                     yield node, task
 
+    def _claim_group(self, plan: Plan) -> list[tuple[str, StartTask]]:
+        """Lease all members of a plan, or none."""
+        limits, claimed = self._limits, []
+        if self._user_slots[plan.user] + len(plan.members) > limits.max_slots.get(plan.user, math.inf):
+            return []
+        for member in plan.members:
+            job, node = self._state.jobs.get(member.job), member.node
+            if job is None or not job.counts.pending or node not in limits.eligible.get(job.id, ()):
+                return []
+            if node not in limits.nodes or node not in limits.grants.get(plan.user, ()):
+                return []
+            if not all(placement.fits(get_size(job), room) for room in self._get_room(plan.user, node)):
+                return []
+        for member in plan.members:
+            if task := self._transaction.claim(member.job, member.node):
+                self._count(self._state.leases[task.lease])
+                claimed.append((member.node, task))
+        return claimed
+
     def _count(self, lease: Lease) -> None:
+        if lease.plan:
+            return
         job = self._state.jobs[lease.job]
         for resource, amount in enumerate(get_size(job)):
             self._used[job.user, lease.node][resource] += amount
@@ -99,29 +144,35 @@ class ClaimRound:
         # Tasks on a suspended or offline node must not keep the user's other tasks waiting.
         self._user_slots[job.user] += job.spec.slots if lease.node in self._limits.nodes else 0
 
-    def _claim(self, user: str, node: str) -> StartTask | None:
-        limits, support = self._limits, self._limits.nodes[node].batch
-        if support is None or (support.max_tasks is not None and self._node_tasks[node] >= support.max_tasks):
-            return None
+    def _get_room(self, user: str, node: str) -> tuple[Resources, Resources]:
+        """Return the unused resources of a user's grant, and those of the whole node."""
+        limits, info = self._limits, self._limits.nodes[node]
+        if info.batch is None or (info.batch.max_tasks is not None and self._node_tasks[node] >= info.batch.max_tasks):
+            return (0, 0, 0), (0, 0, 0)
         granted, used = limits.grants[user][node], self._used[user, node]
         slots = min(granted[0], limits.offers.get(node, {}).get(user, 0)) - used[0]
         if user in limits.max_slots:
             slots = min(slots, limits.max_slots[user] - self._user_slots[user])
-        if slots <= 0:
+        # The allocator can grant memory and GPUs that another user's tasks still occupy.
+        _, memory, gpus = self._node_used[node]
+        on_node = (slots, info.ram - memory, len(info.gpus) * GPU_UNITS - gpus)
+        return (slots, granted[1] - used[1], granted[2] - used[2]), on_node
+
+    def _claim(self, user: str, node: str) -> StartTask | None:
+        limits, (in_grant, on_node) = self._limits, self._get_room(user, node)
+        if in_grant[0] <= 0:
             return None
         for job in (self._state.jobs[job_id] for job_id in self._jobs[user]):
             size = get_size(job)
-            if not job.counts.pending or node not in limits.eligible.get(job.id, ()):
+            if not job.counts.pending or node not in limits.eligible.get(job.id, ()) or job.id in limits.served:
                 continue
-            if not placement.fits(size, granted):
+            if not placement.fits(size, limits.grants[user][node]):
                 continue
-            if not placement.fits(size, (slots, granted[1] - used[1], granted[2] - used[2])):
+            if job.spec.executor is ExecutorKind.MEMBER:
+                return None  # The slot stays free until the other members have theirs.
+            if not placement.fits(size, in_grant):
                 return None  # Smaller tasks of newer jobs would keep this job waiting forever.
-            # The allocator can grant memory and GPUs that another user's tasks still occupy.
-            info, (_, memory, gpus) = limits.nodes[node], self._node_used[node]
-            if not placement.fits(size, (slots, info.ram - memory, len(info.gpus) * GPU_UNITS - gpus)):
-                continue
-            if not self._models.admit(job, info):
+            if not placement.fits(size, on_node) or not self._models.admit(job, limits.nodes[node]):
                 continue
             if (max_cost := self._get_max_cost(job, node)) and (
                 task := self._transaction.claim(job.id, node, max_cost)

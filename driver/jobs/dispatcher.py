@@ -18,7 +18,7 @@ import msgspec
 from computemesh import config
 from computemesh.driver.catalog.catalog import Catalog
 from computemesh.driver.jobs import placement
-from computemesh.driver.jobs.claims import MAX_CLAIMS, ClaimLimits, ClaimRound, get_speed
+from computemesh.driver.jobs.claims import MAX_CLAIMS, ClaimLimits, ClaimRound, get_speed, select_served
 from computemesh.driver.jobs.files import JobFileStore
 from computemesh.driver.jobs.model import ActiveJob, Lease
 from computemesh.driver.jobs.queue import JobQueue, QueueState, Transaction
@@ -289,12 +289,13 @@ class Dispatcher:
             shares.get_eligible(),
             shares.usage,
             shares.catalog,
+            shares.find_served(self._nodes.cached),
         )
 
     def _may_claim(self, limits: ClaimLimits) -> bool:
         """Return False if a transaction would change nothing. Even an empty one writes to disk."""
         jobs, used = self.queue.state.jobs, self.shares.count_slots()
-        if self._list_failures(self.queue.state):
+        if self._list_failures(self.queue.state) or select_served(self.queue.state, limits):
             return True
         return any(
             min(granted[0], limits.offers.get(node, {}).get(user, 0)) > used.get(user, Counter())[node]
@@ -335,7 +336,8 @@ class Dispatcher:
             self._finished.set()
             self._finished = asyncio.Event()
             self._reallocate()
-        if recorded := [job for job in finished if not job.spec.interactive]:
+        visible = (job for job in finished if job.spec.executor is not batch.ExecutorKind.MEMBER)
+        if recorded := [job for job in visible if not job.spec.interactive]:
             asyncio.get_running_loop().call_soon(self._record_finished, recorded)
         return result
 

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterable
 
 from computemesh.driver.catalog import rules
 from computemesh.driver.catalog.catalog import Catalog
 from computemesh.driver.jobs.model import ActiveJob
+from computemesh.models.batch import ExecutorKind
 from computemesh.models.inference import ModelSettings
 from computemesh.models.node import NodeInfo
 
@@ -18,6 +19,8 @@ class ModelCapacity:
     def __init__(self, catalog: Catalog) -> None:
         self._catalog = catalog
         self._running: defaultdict[str, list[tuple[str, ModelSettings]]] = defaultdict(list)
+        self._reserved: Counter[str] = Counter()
+        """The memory of the members of plans."""
         self._draining: set[str] = set()
         """Nodes that take no model task in this round, so that a waiting model gets their memory."""
 
@@ -25,6 +28,8 @@ class ModelCapacity:
         """Count a running task of any kind of job."""
         if job.spec.model is not None:
             self._running[node].append((job.spec.command, job.spec.model))
+        elif job.spec.executor is ExecutorKind.MEMBER:
+            self._reserved[node] += job.spec.requirement.ram
 
     def count_free(self, node: str) -> int:
         """Return the number of further requests that a node's engine takes."""
@@ -38,7 +43,10 @@ class ModelCapacity:
         if not self.count_free(node) or node in self._draining or self._catalog.explain_exclusion(name, settings, info):
             return False
         together = [*self._running[node], (name, settings)]
-        if rules.estimate_memory(self._catalog.get_support(node), together) > rules.get_memory(info):
+        if (
+            rules.estimate_memory(self._catalog.get_support(node), together)
+            > rules.get_memory(info) - self._reserved[node]
+        ):
             self._draining.add(node)
         return node not in self._draining
 

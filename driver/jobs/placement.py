@@ -16,6 +16,7 @@ from computemesh.driver.jobs.model import ActiveJob
 from computemesh.models.batch import JobSpec
 from computemesh.models.clusters import Demand
 from computemesh.models.node import Node
+from computemesh.models.plans import Plan
 from computemesh.models.quota import Quota
 from computemesh.placement.filters import allowlist_violation, container_violation, unmet_requirements
 from computemesh.utils.formatting import format_count, format_names
@@ -45,6 +46,28 @@ def explain_exclusion(spec: JobSpec, user: str, node: Node, catalog: Catalog, in
     if spec.model is None or (installing and node.name not in catalog.reports):
         return ""
     return catalog.explain_exclusion(spec.command, spec.model, node.info, installing)
+
+
+def find_plan(spec: JobSpec, user: str, nodes: Iterable[Node], catalog: Catalog) -> Plan | None:
+    """Return the active plan of a job's model, if each member may receive the job. All of them see its data."""
+    plan = catalog.plans.get(spec.command)
+    if plan is None or spec.model is None or spec.model.digest != plan.digest:
+        return None
+    names = {member.node for member in plan.members}
+    refused = (
+        allowlist_violation(node.task_allowlist, spec.requirement.pool, "process", user)
+        or unmet_requirements(spec.requirement, node)
+        or catalog.explain_prohibition(plan.model, node.info)
+        for node in nodes
+        if node.name in names
+    )
+    return None if any(refused) else plan
+
+
+def describe_outage(plan: Plan) -> str:
+    """Return why the requests to a plan's model cannot run."""
+    parts = (f"The model {plan.model} is not being served.", plan.reason, plan.problem, "See `mesh models plans`.")
+    return " ".join(filter(None, parts))
 
 
 def get_placement_key(spec: JobSpec) -> Hashable:

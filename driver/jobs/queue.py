@@ -21,7 +21,8 @@ from computemesh.driver.jobs.queries import decode_files, get_counts
 from computemesh.driver.state.schema import job_files, job_logs, job_tasks, jobs
 from computemesh.driver.state.store import StateStore, insert_missing
 from computemesh.exceptions import RequestRejectedError
-from computemesh.models.batch import CancelSummary, JobFile, JobRequest, JobSpec, TaskCounts, TaskState
+from computemesh.models.batch import CancelSummary, ExecutorKind, JobFile, JobRequest, JobSpec, TaskCounts, TaskState
+from computemesh.models.credits import CreditSettings
 from computemesh.models.inference import REQUEST_KIND, Answer, ModelUsage
 from computemesh.protocol.batch import Outcome, StartTask, TaskFinished
 from computemesh.storage.content import hash_content
@@ -64,7 +65,7 @@ _SELECT_COSTS = sa.select(
 
 @dataclass
 class QueueState:
-    """The unfinished jobs and their leases, by ID. Interactive jobs come first, and then the oldest ones."""
+    """The unfinished jobs and their leases, by ID. Interactive jobs and members come first, then the oldest."""
 
     jobs: dict[str, ActiveJob] = field(default_factory=dict)
     leases: dict[str, Lease] = field(default_factory=dict)
@@ -152,7 +153,7 @@ class Transaction:
             )
         return str(row.id)
 
-    def check_admission(self, user: str, request: JobRequest) -> int:
+    def check_admission(self, user: str, request: JobRequest, free: bool = False) -> int:
         """Check the user's limits and balance without changing anything. Return the bytes that the job needs."""
         self._check_active_jobs(user)
         size = len(msgspec.json.encode(request.spec)) + sum(
@@ -160,15 +161,15 @@ class Transaction:
         )
         if problem := self._explain_lack_of_room(user, size):
             raise RequestRejectedError(problem, 413)
-        ledger.quote(self.connection, user, len(request.tasks))
+        ledger.quote(self.connection, user, 0 if free else len(request.tasks))
         return size
 
-    def submit(self, user: str, request: JobRequest, costs: Sequence[float]) -> str:
+    def submit(self, user: str, request: JobRequest, costs: Sequence[float], free: bool = False) -> str:
         """Store a validated job, reserve its price and return its ID. A duplicate returns the existing job's ID."""
         if (duplicate := self.find_duplicate(user, request)) is not None:
             return duplicate
-        size, job, spec = self.check_admission(user, request), f"job-{secrets.token_hex(5)}", request.spec
-        prices = ledger.reserve(self.connection, user, job, len(costs))
+        size, job, spec = self.check_admission(user, request, free), f"job-{secrets.token_hex(5)}", request.spec
+        prices = CreditSettings(price=0, payout=0) if free else ledger.reserve(self.connection, user, job, len(costs))
         row = {
             "id": job,
             "user": user,
@@ -197,7 +198,7 @@ class Transaction:
             self.connection.execute(insert, rows)
         self._keep_files(job, request.iterate_inputs())
         self._save(_load_job(self.connection, job), size)
-        if spec.interactive:
+        if _is_urgent(spec):
             self.state.jobs = _sort_jobs(self.state.jobs)
         return job
 
@@ -206,13 +207,13 @@ class Transaction:
         lowest, highest = self.connection.execute(_SELECT_COSTS, {"job_id": job}).one()
         return lowest, highest
 
-    def claim(self, job_id: str, node: str, max_cost: float = float("inf")) -> StartTask | None:
+    def claim(self, job_id: str, node: str, max_cost: float = float("inf"), plan: str = "") -> StartTask | None:
         """Lease the most costly pending task up to `max_cost` to a node. Among equal costs, the first one is taken."""
         row = self.connection.execute(_SELECT_NEXT, {"job_id": job_id, "max_cost": max_cost}).first()
         if row is None:
             return None
         job = self.state.jobs[job_id]
-        lease = Lease(secrets.token_hex(12), job_id, row.position, node, row.cost, time.time())
+        lease = Lease(secrets.token_hex(12), job_id, row.position, node, row.cost, time.time(), plan)
         self._update_task(lease, state=TaskState.RUNNING, lease=lease.id, node=node, started_at=lease.started_at)
         self.state.leases[lease.id] = lease
         counts = _move(job.counts, TaskState.PENDING, TaskState.RUNNING)
@@ -223,11 +224,19 @@ class Transaction:
             user=job.user,
             index=row.position,
             attempt=row.attempts + 1,
-            slots=job.spec.slots,
+            slots=0 if plan else job.spec.slots,
             payload=row.payload,
             inputs=decode_files(row.inputs),
-            spec=None if job.spec.model is None else job.spec,
+            spec=job.spec if job.spec.executor in (ExecutorKind.MODEL, ExecutorKind.MEMBER) else None,
+            plan=plan,
         )
+
+    def pay_in_advance(self, job_id: str, owner: str) -> None:
+        """Pay for the only task of an unfinished job. Its end then neither charges nor refunds anything."""
+        key = {"job_id": job_id, "task": 0}
+        task = self.connection.execute(_SELECT_TASK, key).one()
+        ledger.pay(self.connection, self.state.jobs[job_id].user, job_id, 0, task.price, task.payout, owner)
+        self.connection.execute(_UPDATE_TASK, {**key, "price": 0, "payout": 0})
 
     def append_log(self, node: str, lease_id: str, text: str) -> None:
         """Store output of a running task. Do nothing unless `node` holds the lease."""
@@ -260,6 +269,8 @@ class Transaction:
         lease = self.state.leases.get(report.lease)
         if lease is None or lease.node != node:
             return False
+        if self.state.jobs[lease.job].spec.executor is ExecutorKind.MEMBER:  # It cannot run again without its group.
+            report = TaskFinished(lease=lease.id, outcome=Outcome.FAILED, error=report.error)
         user, outputs = self.state.jobs[lease.job].user, _encode_files(report.outputs)
         size = len(report.result) + len(outputs)
         if size and (problem := self._explain_lack_of_room(user, size)):
@@ -454,8 +465,12 @@ def _encode_files(files: Sequence[JobFile]) -> str:
     return msgspec.json.encode(files).decode() if files else ""
 
 
+def _is_urgent(spec: JobSpec) -> bool:
+    return spec.interactive or spec.executor is ExecutorKind.MEMBER
+
+
 def _sort_jobs(active: Mapping[str, ActiveJob]) -> dict[str, ActiveJob]:
-    return {job.id: job for job in sorted(active.values(), key=lambda job: (not job.spec.interactive, job.number))}
+    return {job.id: job for job in sorted(active.values(), key=lambda job: (not _is_urgent(job.spec), job.number))}
 
 
 def _load_job(connection: sa.Connection, job_id: str) -> ActiveJob:

@@ -70,6 +70,11 @@ def decode_request(body: bytes) -> tuple[JobRequest, list[float]]:
     return request, validate_request(request)
 
 
+def _check_not_member(job: JobInfo) -> None:
+    if job.kind == ExecutorKind.MEMBER:
+        raise RequestRejectedError(f"{job.id} serves a part of a model. Run `mesh models stop {job.description}`.", 409)
+
+
 class JobService:
     """Users can access their own jobs. Administrators can list, cancel and remove all jobs, but not read their data.
 
@@ -138,6 +143,7 @@ class JobService:
 
     async def cancel(self, job: JobInfo) -> CancelSummary:
         """Cancel the unfinished tasks of a job."""
+        _check_not_member(job)
         summary = await self.dispatcher.update(lambda transaction: transaction.cancel(job.id))
         if summary.pending or summary.running:
             self._record("job-cancelled", f"{job.id} of {job.user} was cancelled", job.id, job.user)
@@ -145,6 +151,7 @@ class JobService:
 
     async def retry(self, job: JobInfo) -> int:
         """Requeue the failed and cancelled tasks of a job, and return their number."""
+        _check_not_member(job)
         spec = await self.get_spec(job)
         if spec.interactive:
             raise RequestRejectedError(f"{job.id} is a single request, which cannot be retried. Send it again.", 409)
@@ -235,13 +242,18 @@ class JobService:
 
     def check_available(self, user: str, spec: JobSpec) -> None:
         """Raise `RequestRejectedError` unless a node that is being shared now can run a job."""
-        reasons = {}
-        for node in self._nodes.refresh() if self._nodes.dirty else self._nodes.cached:
+        reasons, nodes = {}, self._nodes.refresh() if self._nodes.dirty else self._nodes.cached
+        plan = placement.find_plan(spec, user, nodes, self._catalog)
+        for node in nodes:
+            if plan is not None and not plan.problem:
+                break
             unavailable = next(iter(unschedulable_reasons(node, self._nodes.limits)), "")
             if not (reason := unavailable or placement.explain_exclusion(spec, user, node, self._catalog)):
                 break
             reasons[node.name] = reason
         else:
+            if plan is not None:
+                raise RequestRejectedError(placement.describe_outage(plan), 503)
             self._check_satisfiable(user, spec)
             summary = placement.summarize_reasons(reasons) or "the mesh has no nodes"
             raise RequestRejectedError(f"No node can run {spec.command} now: {summary}. Try again later.", 503)
@@ -251,6 +263,9 @@ class JobService:
     def _check_satisfiable(self, user: str, spec: JobSpec) -> None:
         nodes = [node for node in self._nodes.get_all() if self._events.state.nodes[node.name].info is not None]
         problem = placement.explain_unsatisfiable(spec, user, nodes, self._nodes.rule_pools, self._catalog)
+        if problem and spec.model is not None and spec.command in self._catalog.plans:
+            refusal = f"The group that serves {spec.command} has a node that may not receive this job. {problem}"
+            problem = "" if placement.find_plan(spec, user, nodes, self._catalog) else refusal
         if problem := problem or placement.explain_quota(spec, get_quotas(self._events.state).get(user)):
             raise RequestRejectedError(problem, 422)
 

@@ -17,6 +17,7 @@ from computemesh.driver.jobs.queue import JobQueue
 from computemesh.models.batch import JobSpec
 from computemesh.models.clusters import ClusterOptions
 from computemesh.models.node import Health, Node
+from computemesh.models.plans import Plan, PlanState
 from computemesh.placement.filters import EligibilityLimits, unschedulable_reasons
 
 EXCLUSION_TIMEOUT = 300.0
@@ -65,8 +66,19 @@ class JobShares:
         state, slots = self._queue.state, defaultdict[str, Counter[str]](Counter)
         for lease in state.leases.values():
             job = state.jobs[lease.job]
-            slots[job.user][lease.node] += job.spec.slots
+            if not lease.plan:
+                slots[job.user][lease.node] += job.spec.slots
         return dict(slots)
+
+    def find_served(self, nodes: Sequence[Node]) -> dict[str, Plan]:
+        """Return the plan for each job that a group answers, now or after it has started. No other node gets it."""
+        jobs = (job for job in self._queue.state.jobs.values() if job.spec.command in self.catalog.plans)
+        plans = {job.id: placement.find_plan(job.spec, job.user, nodes, self.catalog) for job in jobs}
+        return {
+            job: plan
+            for job, plan in plans.items()
+            if plan is not None and not plan.problem and plan.members[0].node not in self.exclusions.get(job, ())
+        }
 
     def exclude(self, job: str, node: str, reason: str) -> None:
         """Give a node no tasks of a job for `EXCLUSION_TIMEOUT` seconds."""
@@ -106,7 +118,7 @@ class JobShares:
         offered = [node for node in nodes if node.name in slots]
         running, models = defaultdict[str, list[str]](list), ModelCapacity(self.catalog)
         for lease in state.leases.values():
-            if lease.node in slots:
+            if lease.node in slots and not lease.plan:
                 running[lease.job].append(lease.node)
                 models.add(state.jobs[lease.job], lease.node)
         now = time.monotonic()
@@ -115,7 +127,8 @@ class JobShares:
         for job in state.jobs.values():
             jobs[job.user].append(job)
         claims, eligible, busy = [], dict[str, frozenset[str]](), self.count_slots()
-        tasks = Counter(lease.node for lease in state.leases.values())
+        tasks = Counter(lease.node for lease in state.leases.values() if not lease.plan)
+        served = self.find_served(nodes)
         full = {
             node.name
             for node in offered
@@ -128,6 +141,8 @@ class JobShares:
             blocked = sum(max(0, held[node] - busy.get(user, Counter())[node]) for node in full.intersection(held))
             wanted: list[tuple[JobSpec, int, frozenset[str]]] = []
             for job in own:
+                if job.id in served:
+                    eligible[job.id] = frozenset()
                 usable = eligible[job.id].difference(self.exclusions.get(job.id, ()))
                 pending = job.counts.pending + blocked // job.spec.slots if job.counts.pending else 0
                 if job.spec.model is None:
@@ -189,6 +204,10 @@ class JobShares:
         """Return why a job with pending tasks has no running task. A new job may only wait for the allocator."""
         if not nodes:
             return "The mesh has no nodes. Add one with `mesh join`."
+        if (plan := placement.find_plan(job.spec, job.user, nodes, self.catalog)) is not None:
+            if plan.state is PlanState.WAITING:
+                return placement.describe_outage(plan)
+            return "" if is_new else f"The group of {plan.model} is starting or is answering other requests."
         excluded = {name: f"failed ({item.reason:.200})" for name, item in self.exclusions.get(job.id, {}).items()}
         reasons = {
             node.name: excluded.get(node.name)

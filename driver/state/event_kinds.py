@@ -28,6 +28,7 @@ DRIVER_EVENTS = frozenset({
     "task-stopped", "task-killed", "task-paused", "task-throttled", "task-resumed", "migration-requested",
     "upgrade-started", "upgrade-finished", "upgrade-declined", "upgrade-failed",
     "job-submitted", "job-cancelled", "job-retried", "job-finished", "job-removed",
+    "model-served", "model-interrupted", "model-stopped",
     "credits-configured", "credits-granted", "model-added", "model-removed", "model-allowed", "model-forbidden",
 })
 SECURITY_EVENTS = frozenset({"certificate-rejected", "connection-rejected"})

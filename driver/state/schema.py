@@ -200,6 +200,15 @@ models = Table(
     Column("entry", Text, nullable=False),  # JSON
 )
 
+model_plans = Table(
+    "model_plans",
+    metadata,
+    Column("id", Text, primary_key=True),
+    Column("created_at", Double, nullable=False),
+    Column("active", Boolean, nullable=False),
+    Column("plan", Text, nullable=False),  # JSON
+)
+
 model_usage = Table(
     "model_usage",
     metadata,

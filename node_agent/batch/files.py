@@ -46,7 +46,7 @@ class DriverTransfers:
     """Requests to the driver for jobs. They pause while the node is suspended, and obey its bandwidth limit."""
 
     def __init__(self, get_identity: Callable[[], Identity], resources: ResourceManager) -> None:
-        self._get_identity, self._resources = get_identity, resources
+        self.get_identity, self._resources = get_identity, resources
         self._lock = threading.Lock()
         self._next_send = 0.0
 
@@ -124,7 +124,7 @@ class DriverTransfers:
         try:
             while True:
                 try:
-                    return await run_in_daemon_thread(lambda: request(self._get_identity(), pace))
+                    return await run_in_daemon_thread(lambda: request(self.get_identity(), pace))
                 except DriverUnreachableError:
                     await asyncio.sleep(RETRY_DELAY)
         finally:

@@ -16,7 +16,7 @@ from computemesh.node_agent.batch.attempt import Attempt, CommandAttempt
 from computemesh.node_agent.batch.files import InputCache
 from computemesh.node_agent.batch.job import LocalJob, NodeServices
 from computemesh.node_agent.batch.podman import explain_missing_programs
-from computemesh.node_agent.inference.attempt import ModelAttempt
+from computemesh.node_agent.inference.attempt import MemberAttempt, ModelAttempt
 from computemesh.node_agent.inference.manager import ModelManager
 from computemesh.placement.filters import allowlist_violation, container_violation
 from computemesh.policy.model import Policy
@@ -156,7 +156,7 @@ class BatchManager:
         """Ask the driver to fill the usable slots, or none of them unless `accepting`."""
         self._accepting = accepting
         self.allocations = {
-            user: item for user, item in self.allocations.items() if item.granted or item.occupied_slots
+            user: item for user, item in self.allocations.items() if item.granted or item.slots or item.attempts
         }
         claim = {user: item.slots for user, item in self.allocations.items() if item.slots and accepting}
         if claim != self._claim and self.send(ClaimTasks(slots=claim, leases=self.leases)):
@@ -226,21 +226,24 @@ class BatchManager:
 
     def _has_room(self, task: StartTask) -> bool:
         allocation, limit = self.allocations.get(task.user), self._support.max_tasks
-        if allocation is None or not self._accepting or (limit is not None and len(self._runs) >= limit):
+        if task.plan:  # The member's task holds the slot.
+            return self._accepting
+        running = sum(not attempt.task.plan for attempt in self.attempts)
+        if allocation is None or not self._accepting or (limit is not None and running >= limit):
             return False
         return allocation.busy_slots + task.slots <= allocation.slots
 
     def _start(self, task: StartTask) -> None:
         try:
-            attempt = (
-                CommandAttempt(task, self._open_job(task), self)
-                if task.spec is None
-                else ModelAttempt(task, task.spec, self._models, self)
-            )
+            if task.spec is None:
+                attempt: Attempt = CommandAttempt(task, self._open_job(task), self)
+            else:
+                kind = MemberAttempt if task.spec.executor is ExecutorKind.MEMBER else ModelAttempt
+                attempt = kind(task, task.spec, self._models, self)
         except OSError as error:
             self._report(TaskFinished(lease=task.lease, outcome=Outcome.REJECTED, error=str(error).encode()))
             return
-        self.allocations[task.user].attempts[task.lease] = attempt
+        self.allocations.setdefault(task.user, BatchAllocation(task.user, self)).attempts[task.lease] = attempt
         self._runs[task.lease] = attempt, self._spawn(self._run(attempt))
 
     def _open_job(self, task: StartTask) -> LocalJob:

@@ -1,4 +1,4 @@
-"""Runs one attempt of a model task."""
+"""Runs one attempt of a model task, or of a plan's member."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ import msgspec
 from computemesh.exceptions import InvalidJobError
 from computemesh.models.batch import MAX_RESULT_SIZE, JobSpec
 from computemesh.models.inference import CONTEXT_EXCEEDED, Answer, ModelSettings, parse_request
+from computemesh.models.plans import MemberTask
 from computemesh.node_agent.batch.attempt import Attempt, AttemptHost, check_limits
 from computemesh.node_agent.batch.executors import TaskFailedError
 from computemesh.node_agent.inference.http import EngineError
@@ -68,6 +69,8 @@ class ModelAttempt(Attempt):
         name = self._spec.command
         try:
             request = parse_request(self.task.payload)
+            if (task := self.task).plan:
+                return await self._models.groups.answer(task.plan, (task.job, task.index), request, self._send_text)
             return await self._models.answer(self.task.user, name, self._settings, request, self._send_text)
         except InvalidJobError as error:
             raise InvalidRequestError(str(error)) from None
@@ -78,6 +81,14 @@ class ModelAttempt(Attempt):
         if self._settings.stream:
             self._host.send(TaskText(lease=self.task.lease, offset=self._offset, text=text.encode()))
             self._offset += len(text)
+
+
+class MemberAttempt(ModelAttempt):
+    """An attempt that runs this node's part of a served model. It never succeeds, and ends with its group."""
+
+    async def _answer(self) -> Answer:
+        task = msgspec.json.decode(self.task.payload, type=MemberTask)
+        raise TaskFailedError(await self._models.run_member(self._spec.command, task))
 
 
 def translate_error(error: EngineError, model: str, context: int) -> TaskFailedError:

@@ -106,6 +106,11 @@ class ManagedEngine:
             return "has no Ollama (see `mesh doctor` there)"
         return explain_missing_isolation(self._services.resources.sandbox)
 
+    @property
+    def idle(self) -> bool:
+        """Whether no call is in progress."""
+        return not self._users.total()
+
     def list_models(self) -> list[NodeModel]:
         """Return the models that the driver wants on this node."""
         return self._store.list_models(self._loaded if self._process is not None and self._process.alive else ())

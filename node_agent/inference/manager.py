@@ -11,12 +11,15 @@ from pathlib import Path
 from computemesh import config
 from computemesh.models.catalog import ModelSupport
 from computemesh.models.inference import Answer, ModelRequest, ModelSettings
+from computemesh.models.plans import MemberTask
 from computemesh.node_agent.batch.job import NodeServices
 from computemesh.node_agent.inference.engines import Engine, ExternalEngine, ManagedEngine, get_parallel
+from computemesh.node_agent.inference.group import GroupManager
 from computemesh.node_agent.inference.store import ModelStore
 from computemesh.policy.model import Policy
 from computemesh.protocol.base import Message
-from computemesh.protocol.inference import ModelReport, SetModels
+from computemesh.protocol.inference import ModelReport, ProbePeers, SetModels
+from computemesh.utils.errors import log_and_suppress
 
 logger = logging.getLogger(__name__)
 
@@ -45,6 +48,8 @@ class ModelManager:
         self.store = ModelStore(services, directory)
         url: str = config.get("agent.models.server")
         self._engine: Engine = ExternalEngine(url) if url else ManagedEngine(services, self.store, count_slots)
+        self.groups = GroupManager(services, self.store, count_slots, self._report)
+        self._probes: set[asyncio.Task[None]] = set()
         self._policy: Policy | None = None
         self._reported: ModelSupport | None = None
         self._refreshed = False
@@ -92,9 +97,25 @@ class ModelManager:
             if self._reported is None or (model := self._reported.find(name)) is None or not model.loaded:
                 self.notify()
 
+    def handle_probe(self, message: ProbePeers) -> None:
+        """Send the measurements for a plan when they are complete."""
+
+        async def respond() -> None:
+            self._send(await self.groups.probe(message))
+
+        self._probes.add(task := asyncio.create_task(respond()))
+        task.add_done_callback(self._probes.discard)
+
+    async def run_member(self, name: str, task: MemberTask) -> str:
+        """See `GroupMember.run`."""
+        if isinstance(self._engine, ManagedEngine) and self._engine.idle:  # The plan counts its memory as free.
+            await self._engine.close()
+        return await self.groups.run_member(name, task)
+
     def update_slots(self) -> None:
         """See `Engine.update_slots`."""
         self._engine.update_slots()
+        self.groups.update_slots()
 
     def unload(self) -> None:
         """See `Engine.unload`."""
@@ -106,10 +127,13 @@ class ModelManager:
         """See `Engine.close`."""
         self.store.interruptions += 1
         await self._engine.close()
+        await self.groups.close()
 
     async def _refresh_repeatedly(self) -> None:
         while True:
             await self._engine.refresh()
+            with log_and_suppress(OSError):
+                await self.groups.refresh()
             self._refreshed = True
             self._report()
             await _wait(self._refresh_due, PROGRESS_INTERVAL if self.store.busy else REFRESH_INTERVAL)
@@ -132,7 +156,8 @@ class ModelManager:
         engine, allowed = self._engine, self._policy.models
         models = tuple(model for model in engine.list_models() if self.is_allowed(model.name))
         names = None if allowed is None else tuple(sorted(allowed))
-        support = ModelSupport(engine.kind, engine.problem, get_parallel(self._services), names, models)
+        split = self.groups.peers.port, self.groups.serving
+        support = ModelSupport(engine.kind, engine.problem, get_parallel(self._services), names, models, *split)
         if support != self._reported and self._send(ModelReport(support=support)):
             self._reported = support
 

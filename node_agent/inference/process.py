@@ -52,7 +52,7 @@ def explain_missing_isolation(sandbox: Sandbox) -> str:
 
 
 class EngineProcess:
-    """One run of an engine, which starts at once. The engine and its output are untrusted.
+    """One run of an engine. The engine and its output are untrusted.
 
     Parameters
     ----------
@@ -60,6 +60,8 @@ class EngineProcess:
         The result of `find_program`, and its arguments.
     readable, writable
         Paths for the engine, in addition to its own installation.
+    paused
+        Whether the engine waits for `start`, so that the agent can first listen in its namespace.
     """
 
     def __init__(
@@ -69,6 +71,7 @@ class EngineProcess:
         variables: Mapping[str, str],
         readable: Sequence[str] = (),
         writable: Sequence[str] = (),
+        paused: bool = False,
     ) -> None:
         self._services, self._name = services, Path(command[0]).name
         sandbox = services.sandboxes.create(SANDBOX_USER).with_readable((*_list_installation(command[0]), *readable))
@@ -84,6 +87,13 @@ class EngineProcess:
         self.exited = asyncio.create_task(self._run(command, variables))
         """Ends with the exit code, after the processes and their files are gone."""
         self.exited.add_done_callback(self._clean_up)
+        if not paused:
+            self.start()
+
+    def start(self) -> None:
+        """Let a paused engine start. Call this only once."""
+        with suppress(OSError):  # `exited` reports the failure.
+            self._channel.sendall(b"\1")
 
     @property
     def alive(self) -> bool:

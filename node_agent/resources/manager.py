@@ -128,6 +128,10 @@ class ResourceManager:
         self.remove_cgroup(tree)
         self._remove_unused_cgroup()
 
+    def list_idle_trees(self) -> list[ProcessTree]:
+        """Return the trees that are the first to be killed when memory is short."""
+        return [tree for tree in self._trees if tree.idle]
+
     def get_free_memory(self) -> int:
         """Return the unused part of the shared memory limit in bytes."""
         return self.capacity.memory - measure_tree_memory(root for tree in self._trees for root in tree.get_roots())

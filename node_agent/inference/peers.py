@@ -1,0 +1,195 @@
+"""Connects the members of a plan over mutual TLS. llama.cpp's RPC protocol has no authentication of its own.
+
+A connection starts with one line that names its purpose, and with one byte that accepts it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import socket
+import statistics
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass
+
+from computemesh.exceptions import ComputeMeshError
+from computemesh.net.address import format_address, parse_address
+from computemesh.protocol.inference import PROBE_TIMEOUT
+from computemesh.security.allowlist import Allowlist, AllowlistUpdate
+from computemesh.security.certificates import Peer, Role, parse_peer
+from computemesh.security.credentials import Identity
+
+logger = logging.getLogger(__name__)
+
+HANDSHAKE_TIMEOUT = 10.0
+CHUNK_SIZE = 1 << 18
+PING, PINGS, ACCEPT = "ping", 5, b"+"
+
+
+class RefusedError(ConnectionError):
+    """An authenticated agent has refused the purpose of a connection."""
+
+
+@dataclass(frozen=True, slots=True)
+class Stream:
+    """Both directions of a connection."""
+
+    reader: asyncio.StreamReader
+    writer: asyncio.StreamWriter
+
+    async def wait_for_end(self) -> None:
+        """Wait until a connection that carries no data is closed or lost."""
+        with suppress(OSError):
+            await self.reader.read(1)
+
+
+Handler = Callable[[Stream], Awaitable[None]]
+
+
+class PeerNetwork:
+    """Accepts and opens connections between agents.
+
+    Attributes
+    ----------
+    handlers : dict
+        By the name of a node and a purpose, the function that takes its connections. All others are refused.
+    """
+
+    def __init__(self, get_identity: Callable[[], Identity]) -> None:
+        self._get_identity = get_identity
+        self.handlers: dict[tuple[str, str], Handler] = {}
+        self._allowlist = Allowlist()
+        self._open: dict[Stream, Peer] = {}
+        self._server: asyncio.Server | None = None
+
+    @property
+    def port(self) -> int:
+        """The listening port, or 0."""
+        return 0 if self._server is None else int(self._server.sockets[0].getsockname()[1])
+
+    async def listen(self) -> None:
+        """Listen on an ephemeral port on all interfaces, unless this was done before."""
+        if self._server is None:
+            dual = socket.has_dualstack_ipv6()
+            family = socket.AF_INET6 if dual else socket.AF_INET
+            self._server = await asyncio.start_server(
+                self._accept,
+                sock=socket.create_server(("", 0), family=family, dualstack_ipv6=dual),
+                ssl=self._get_identity().server_context((Role.NODE,)),
+                ssl_handshake_timeout=HANDSHAKE_TIMEOUT,
+                limit=CHUNK_SIZE,
+            )
+
+    def close(self) -> None:
+        """Stop listening, and close all connections."""
+        if self._server is not None:
+            self._server.close()
+        self._server = None
+        for stream in self._open:
+            stream.writer.transport.abort()
+
+    def update_allowlist(self, update: AllowlistUpdate) -> None:
+        """Apply `update`, and close the connections of revoked nodes."""
+        self._allowlist.apply(update)
+        for stream, peer in self._open.items():
+            if not self._allowlist.may_stay_connected(peer):
+                stream.writer.transport.abort()
+
+    @asynccontextmanager
+    async def connect(self, node: str, address: str, purpose: str) -> AsyncIterator[Stream]:
+        """Connect to the agent of `node`, or raise `OSError`. `ProbePeers.peers` describes `address`."""
+        identity = self._get_identity()
+        if address.rpartition(":")[0] == "":
+            address = format_address(parse_address(identity.driver)[0], int(address[1:]))
+        async with asyncio.timeout(HANDSHAKE_TIMEOUT):
+            context = identity.client_context((Role.NODE,))
+            stream = Stream(*await asyncio.open_connection(*parse_address(address), ssl=context, limit=CHUNK_SIZE))
+        try:
+            if self._verify(stream).name != node:
+                raise ConnectionError(f"the agent at {address} is not {node}")
+            stream.writer.write(f"{purpose}\n".encode())
+            if await asyncio.wait_for(stream.reader.read(1), HANDSHAKE_TIMEOUT) != ACCEPT:
+                raise RefusedError(f"{node} refused the connection")
+            yield stream
+        finally:
+            self._release(stream)
+
+    async def measure(self, peers: Mapping[str, str]) -> dict[str, float]:
+        """Return the median seconds for a round trip to each of `peers` that responds in time."""
+        results: dict[str, float] = {}
+        turn = asyncio.Lock()  # Concurrent handshakes would distort the times.
+
+        async def measure_one(node: str, address: str) -> None:
+            with suppress(OSError, EOFError, ComputeMeshError):
+                async with asyncio.timeout(PROBE_TIMEOUT), self.connect(node, address, PING) as stream, turn:
+                    results[node] = statistics.median([await _ping(stream) for _ in range(PINGS)])
+
+        await asyncio.gather(*(measure_one(*peer) for peer in peers.items()))
+        return {node: min(seconds, PROBE_TIMEOUT) for node, seconds in results.items()}
+
+    async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        stream = Stream(reader, writer)
+        try:
+            peer = self._verify(stream)
+            purpose = (await asyncio.wait_for(reader.readline(), HANDSHAKE_TIMEOUT)).decode().strip()
+            if (handler := _echo if purpose == PING else self.handlers.get((peer.name, purpose))) is not None:
+                writer.write(ACCEPT)
+                await handler(stream)
+        except (OSError, EOFError, ValueError) as error:
+            logger.debug("A connection from another agent failed: %s", error)
+        finally:
+            self._release(stream)
+
+    def _verify(self, stream: Stream) -> Peer:
+        if (tls := stream.writer.get_extra_info("ssl_object")) is None:
+            raise ConnectionResetError("the other agent closed the connection")
+        peer = parse_peer(tls.getpeercert(), tls.getpeercert(binary_form=True))
+        if peer is None or not self._allowlist.may_connect(peer):
+            raise ConnectionError("the certificate was revoked or is not on the driver's allowlist")
+        sock = stream.writer.get_extra_info("socket")
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        for name, value in (("NODELAY", 1), ("KEEPIDLE", 2), ("KEEPINTVL", 2), ("KEEPCNT", 4)):
+            if (option := getattr(socket, f"TCP_{name}", None)) is not None:
+                sock.setsockopt(socket.IPPROTO_TCP, option, value)
+        self._open[stream] = peer
+        return peer
+
+    def _release(self, stream: Stream) -> None:
+        self._open.pop(stream, None)
+        stream.writer.close()
+
+
+async def forward(first: Stream, second: Stream, reserve_bandwidth: Callable[[int], float]) -> None:
+    """Copy data in both directions until one side closes. `reserve_bandwidth` returns the delay for a size in bytes."""
+
+    async def copy(source: Stream, destination: Stream) -> None:
+        with suppress(OSError):
+            while data := await source.reader.read(CHUNK_SIZE):
+                destination.writer.write(data)
+                await destination.writer.drain()
+                if delay := reserve_bandwidth(len(data)):
+                    await asyncio.sleep(delay)
+
+    copies = [asyncio.create_task(copy(first, second)), asyncio.create_task(copy(second, first))]
+    try:
+        await asyncio.wait(copies, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        for task in copies:
+            task.cancel()
+        first.writer.close()
+        second.writer.close()
+
+
+async def _ping(stream: Stream) -> float:
+    start = time.perf_counter()
+    stream.writer.write(ACCEPT)
+    await stream.reader.readexactly(1)
+    return time.perf_counter() - start
+
+
+async def _echo(stream: Stream) -> None:
+    async with asyncio.timeout(PROBE_TIMEOUT):
+        for _ in range(PINGS):
+            stream.writer.write(await stream.reader.readexactly(1))
