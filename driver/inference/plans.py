@@ -98,9 +98,10 @@ class PlanService:
 
     def check(self) -> None:
         """Advance each active plan in the background."""
-        self._checks = {model: task for model, task in self._checks.items() if not task.done()}
-        for model in self._catalog.plans.keys() - self._checks.keys():
-            self._checks[model] = asyncio.create_task(self._check(self._catalog.plans[model]))
+        self._checks = {key: task for key, task in self._checks.items() if not task.done()}
+        for plan in self._catalog.plans.values():
+            if plan.id not in self._checks:
+                self._checks[plan.id] = asyncio.create_task(self._check(plan))
 
     def close(self) -> None:
         """Cancel the background work. The groups keep running, and the next driver adopts them."""

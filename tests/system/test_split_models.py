@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import json
+import re
 import socket
 import subprocess
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
 
@@ -23,7 +25,7 @@ from computemesh.node_agent.inference import llama
 from computemesh.node_agent.inference.http import EngineClient, EngineError
 from computemesh.security.certificates import Role
 from computemesh.security.credentials import Identity, load_identity
-from computemesh.testing import MeshHarness, wait_for
+from computemesh.testing import MeshHarness, run_cli, wait_for
 from computemesh.testing.engines import Engines
 from computemesh.testing.ports import reserved_port
 from tests.system.kernels import start_mesh
@@ -32,6 +34,7 @@ from tests.system.models import CHAT, FRANCE, PAYOUT, PRICE, ModelUser, add_user
 pytestmark = pytest.mark.models
 NODES = ("desk", "lab", "rack")
 MEMORY = 270 * 10**6
+LAYER = r"load_tensors: layer +\d+ assigned to device (\w+)"
 STORY = ModelRequest(prompt="Write a long story about a dragon.", temperature=0, max_tokens=60)
 LONG = ModelRequest(prompt="Summarize: " + "The quick brown fox jumps. " * 30, temperature=0, max_tokens=12)
 
@@ -148,6 +151,8 @@ def test_matches_single_process(mesh: MeshHarness, ada: ModelUser, expected: dic
     assert [result["text"] for result in results] == [expected[FRANCE.prompt]] * 2
     with pytest.raises(DriverError, match="exceeds the context length"):
         bob.ask(ModelRequest(prompt="a " * 5000))
+    with pytest.raises(DriverError, match="does not support tools"):
+        bob.ask(ModelRequest(prompt="Add 1 and 2.", tools=({"type": "function", "function": {"name": "add"}},)))
     with pytest.raises(RequestRejectedError, match="or an administrator can stop"):
         bob.models.stop(CHAT)
     ada.models.stop(CHAT)
@@ -210,6 +215,64 @@ def test_killed_member(mesh: MeshHarness, ada: ModelUser, expected: dict[str, st
     wait_until_serving(ada, new.id)
     assert ada.ask().text == expected[FRANCE.prompt]
     assert ada.settle() == 4 * PRICE
+
+
+def test_owner_returns(mesh: MeshHarness, ada: ModelUser, expected: dict[str, str | None]) -> None:
+    plan = serve(ada)
+    head, home = plan.members[0].node, str(mesh.get_home(plan.members[0].node))
+    job = ada.prompts([msgspec.to_builtins(STORY)], retries=0)
+    ada.wait_for_counts(job, running=1)
+    assert run_cli("pause", "--home", home).returncode == 0
+    try:
+        wait_for(lambda: not list_llama(mesh, head), "the engine to exit")
+        assert [result["text"] for result in ada.results(job)] == [expected[STORY.prompt]]
+        assert head not in [member.node for member in wait_until_serving(ada, plan.id).members]
+    finally:
+        run_cli("resume", "--home", home)
+    assert ada.settle() == 3 * PRICE
+
+
+def test_commands(mesh: MeshHarness, ada: ModelUser) -> None:
+    def run(*arguments: str) -> subprocess.CompletedProcess[str]:
+        return run_cli("models", *arguments, "--home", str(mesh.get_home(ada.name)), timeout=120)
+
+    assert "ROUND TRIP" in run("plan", CHAT).stdout
+    refused = run("serve", CHAT)
+    assert (refused.returncode, "Try --split" in refused.stderr) == (1, True)
+    assert "(serving): smol on 2 nodes" in run("serve", CHAT, "--split").stdout
+    schema = {"type": "object", "properties": {"color": {"const": "red"}}, "required": ["color"]}
+    request = ModelRequest(prompt="Name a color.", format=schema, temperature=0, max_tokens=30)
+    assert json.loads(ada.ask(request).text or "") == {"color": "red"}
+    assert run("stop", CHAT).returncode == 0
+    assert [plan["state"] for plan in json.loads(run("plans", "--json").stdout)[:2]] == ["stopped", "infeasible"]
+    assert f"{ada.name} stopped it." in run("plans").stdout
+
+
+def is_listening(port: int) -> bool:
+    with socket.socket() as connection:
+        return not connection.connect_ex(("127.0.0.1", port))
+
+
+def test_layers_follow_plan(engines: Engines, tmp_path: Path) -> None:
+    """llama.cpp divides layers by proportions, which must give exactly the planned numbers."""
+    log = tmp_path / "server.log"
+    with ExitStack() as stack:
+
+        def start(program: str, *arguments: str) -> None:
+            output = stack.enter_context(log.open("ab"))
+            process = subprocess.Popen([engines.bin_directory / program, *arguments], stdout=output, stderr=output)
+            stack.enter_context(process)
+            stack.callback(process.kill)
+
+        *ports, server = (stack.enter_context(reserved_port()) for _ in range(3))
+        for port in ports:
+            start("rpc-server", *llama.build_rpc_arguments(1), "--port", str(port))
+            wait_for(partial(is_listening, port), "rpc-server")
+        arguments = llama.build_server_arguments(str(engines.gguf), 256, 1, [17, 6])
+        arguments[arguments.index("--rpc") + 1] = ",".join(f"127.0.0.1:{port}" for port in ports)
+        start("llama-server", *arguments, "--port", str(server), "--log-verbosity", "5")
+        devices = wait_for(lambda: len(found := re.findall(LAYER, log.read_text(errors="replace"))) >= 31 and found)
+    assert devices[:31] == ["CPU"] * 7 + ["RPC0"] * 17 + ["RPC1"] * 7
 
 
 def test_driver_restart(mesh: MeshHarness, ada: ModelUser, expected: dict[str, str | None]) -> None:
