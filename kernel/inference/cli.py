@@ -11,12 +11,13 @@ from typing import TYPE_CHECKING, BinaryIO
 import click
 
 from computemesh.exceptions import InvalidJobError
-from computemesh.kernel.batch.cli import REQUEST_TIMEOUT, with_home, with_sampling
+from computemesh.kernel.batch.cli import with_home, with_sampling
+from computemesh.kernel.inference import split_cli
+from computemesh.kernel.inference.connection import connect
 from computemesh.utils.cli_options import CommandT, with_json
 
 if TYPE_CHECKING:
     from computemesh.models.catalog import Target
-    from computemesh.net.model_client import ModelClient
 
 with_context = click.option(
     "--context",
@@ -36,15 +37,6 @@ def with_target(command: CommandT) -> CommandT:
     return pool(click.option("--node", default="", metavar="NAME", help="Only this node.")(command))
 
 
-def connect(home: Path | None, prefer_admin: bool = False) -> ModelClient:
-    """Return a client with the credentials in `home`, or by default with those of the environment."""
-    from computemesh.net.api_client import DriverClient
-    from computemesh.net.model_client import ModelClient
-    from computemesh.security.credentials import find_identity
-
-    return ModelClient(DriverClient(find_identity(home, prefer_admin=prefer_admin), REQUEST_TIMEOUT))
-
-
 def _parse_target(pool: str, node: str) -> Target:
     from computemesh.models.catalog import Target
 
@@ -56,6 +48,10 @@ def _parse_target(pool: str, node: str) -> Target:
 @click.group()
 def models() -> None:
     """List and manage the mesh's language models. Changes require an administrator."""
+
+
+for _command in split_cli.commands:
+    models.add_command(_command)
 
 
 @models.command("list")
