@@ -3,20 +3,24 @@
 from __future__ import annotations
 
 import math
+import time
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 
 from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
+from computemesh.driver.accounting.savings import DAY_SECONDS
 from computemesh.driver.accounting.usage import Usage, UsageStore
 from computemesh.driver.api.base import ApiHandler
 from computemesh.driver.api.operations import operation
 from computemesh.driver.clusters.service import ClusterService
 from computemesh.driver.dashboard.queries import Query
 from computemesh.driver.dashboard.responses import Metrics
+from computemesh.driver.jobs.model_usage import RequestCounts, count_requests, list_usage
 from computemesh.driver.jobs.service import JobService
 from computemesh.driver.nodes.service import NodeService
 from computemesh.models.batch import TaskCounts
@@ -69,8 +73,12 @@ class MetricsHandler(ApiHandler):
             self.clusters.scheduler_starts,
             [job.counts for job in self.jobs.dispatcher.queue.state.jobs.values()],
         )
+        # Summing the whole history would be slow. Prometheus treats the drop at midnight as a counter reset.
+        today = await self.jobs.read(partial(list_usage, since=time.time() // DAY_SECONDS * DAY_SECONDS, by="user"))
+        models = ModelCollector(count_requests(self.jobs.dispatcher.queue.state.jobs.values(), today))
+        dask = DaskCollector({cluster.id: metrics.text for cluster, metrics in texts})
         self.set_header("content-type", "text/plain; version=0.0.4; charset=utf-8")
-        self.finish(render_metrics(mesh, DaskCollector({cluster.id: metrics.text for cluster, metrics in texts})))
+        self.finish(render_metrics(mesh, models, dask))
 
 
 class DaskCollector(Collector):
@@ -147,6 +155,26 @@ class MeshCollector(Collector):
             ("gpu_used_seconds", "GPU seconds used in the retained history", self.usage.gpus_used),
         ):
             yield CounterMetricFamily(f"computemesh_{name}", description, value=total)
+
+
+@dataclass(frozen=True, eq=False)
+class ModelCollector(Collector):
+    """The requests and tokens of each language model."""
+
+    totals: Mapping[str, RequestCounts]
+
+    def collect(self) -> Iterator[Metric]:
+        """Yield the metrics with a ``model`` label."""
+        for family_type, name, description, label, values in (
+            (GaugeMetricFamily, "active_requests", "Unfinished requests", "state", ("queued", "assigned")),
+            (CounterMetricFamily, "requests", "Requests finished since 00:00 UTC", "state", ("done", "failed")),
+            (CounterMetricFamily, "tokens", "Tokens since 00:00 UTC", "kind", ("prompt_tokens", "completion_tokens")),
+        ):
+            family = family_type(f"computemesh_model_{name}", description, labels=["model", label])
+            for model, counts in self.totals.items():
+                for value in values:
+                    family.add_metric([model, value.removesuffix("_tokens")], getattr(counts, value))
+            yield family
 
 
 def render_metrics(*collectors: Collector) -> bytes:

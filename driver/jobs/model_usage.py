@@ -3,14 +3,45 @@
 from __future__ import annotations
 
 import time
-from dataclasses import asdict, fields
+from collections import defaultdict
+from collections.abc import Iterable
+from dataclasses import asdict, dataclass, fields
 from typing import Literal
 
 import sqlalchemy as sa
 
+from computemesh.driver.jobs.model import ActiveJob
 from computemesh.driver.state.schema import model_usage
 from computemesh.driver.state.store import upsert
 from computemesh.models.inference import ModelUsage
+
+
+@dataclass(slots=True)
+class RequestCounts:
+    """The requests to a model. Each task of a batch job is one request."""
+
+    queued: int = 0
+    assigned: int = 0
+    done: int = 0
+    failed: int = 0
+    prompt_tokens: int = 0
+    completion_tokens: int = 0
+
+
+def count_requests(jobs: Iterable[ActiveJob], usage: Iterable[ModelUsage]) -> dict[str, RequestCounts]:
+    """Return the unfinished requests of `jobs` and the finished ones of `usage`, by model."""
+    totals: defaultdict[str, RequestCounts] = defaultdict(RequestCounts)
+    for job in jobs:
+        if job.spec.model is not None:
+            totals[job.spec.command].queued += job.counts.pending
+            totals[job.spec.command].assigned += job.counts.running
+    for item in usage:
+        total = totals[item.model]
+        total.done += item.succeeded
+        total.failed += item.failed
+        total.prompt_tokens += item.prompt_tokens
+        total.completion_tokens += item.completion_tokens
+    return dict(totals)
 
 
 def record_usage(connection: sa.Connection, usage: ModelUsage) -> None:

@@ -40,7 +40,9 @@ class Api:
         services = {
             "auth": self.auth, "clusters": self.clusters, "processes": self.processes, "tickets": PlotTickets(),
             "nodes": SimpleNamespace(get_all=list), "usage": SimpleNamespace(total=Usage()),
-            "jobs": SimpleNamespace(dispatcher=SimpleNamespace(queue=SimpleNamespace(state=QueueState()))),
+            "jobs": SimpleNamespace(
+                dispatcher=SimpleNamespace(queue=SimpleNamespace(state=QueueState())), read=AsyncMock(return_value=[])
+            ),
             "events": SimpleNamespace(subscribe=lambda callback: None),
         }  # fmt: skip
         routes = {
