@@ -70,7 +70,7 @@ TIERS = {
     "e2e": SANDBOX + DESKTOP + CONTAINERS + ["curl"],
     "packaging": SANDBOX + ["curl", "libatomic.so.1", "wixl", "msiinfo", "systemd-analyze"],
     "browser": SANDBOX + BROWSER,
-    "models": SANDBOX + ["g++"],
+    "models": SANDBOX + BROWSER + ["g++"],
     "netns": SANDBOX + CONTAINERS + ["ip", "slirp4netns"],
     "workspace": SANDBOX + ["libfuse3.so.3"],
     "criu": SANDBOX + BROWSER + ["ip", "libfuse3.so.3"],

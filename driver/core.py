@@ -21,6 +21,7 @@ from computemesh.driver.clusters.cluster import ClusterContext
 from computemesh.driver.clusters.sandboxes import SchedulerSandboxes
 from computemesh.driver.clusters.service import CHECK_INTERVAL, ClusterService
 from computemesh.driver.dashboard.feed import Feed
+from computemesh.driver.dashboard.models import ModelOverview
 from computemesh.driver.dashboard.topics import TopicBuilder
 from computemesh.driver.deploy.installer import InstallerService
 from computemesh.driver.deploy.rolling_upgrade import UpgradeService
@@ -132,7 +133,10 @@ class Driver:
         # Each installation makes two requests: one for the script and one for the wheel.
         self.installer = InstallerService(self.identity, auth.authority.pin, 2 * auth.enrollments_per_minute)
         self.upgrades = UpgradeService(events, nodes, connections, self.allocations, self.installer)
-        self.topics = TopicBuilder(events, nodes, self.clusters, self.processes, self.usage, self.prices, self.jobs)
+        overview = ModelOverview(self.models, self.jobs)
+        self.topics = TopicBuilder(
+            events, nodes, self.clusters, self.processes, self.usage, self.prices, self.jobs, overview
+        )
         self.feed = Feed(lambda: nodes.cached, nodes.limits, self.topics.count_tasks, self.topics.build)
         self._tasks: list[asyncio.Task[None]] = []
 

@@ -47,6 +47,7 @@ from computemesh.driver.api.libraries import (
     UseEnvironmentHandler,
 )
 from computemesh.driver.api.metrics import MetricsHandler
+from computemesh.driver.api.model_details import ModelNodesHandler
 from computemesh.driver.api.models import (
     AllowModelHandler,
     CatalogHandler,
@@ -247,6 +248,7 @@ def _build_shared_routes(driver: Driver, root: str, api_root: str) -> list[Route
         (rf"{api_root}/details/job", JobDetailsHandler, jobs),
         (rf"{api_root}/details/job-task", JobTaskDetailsHandler, jobs),
         (rf"{api_root}/details/libraries", LibrariesHandler, libraries),
+        (rf"{api_root}/details/model", ModelNodesHandler, {"overview": driver.topics.models}),
         (rf"{api_root}/details/node", NodeDetailsHandler, nodes),
         (rf"{api_root}/details/({'|'.join(DETAIL_KINDS)})", TaskDetailsHandler, clusters | processes),
     ]

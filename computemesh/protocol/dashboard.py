@@ -109,7 +109,7 @@ class Subscribe(Message, frozen=True, kw_only=True, tag="subscribe"):
     """Sent by a client to replace its topic subscriptions. Node updates need no subscription.
 
     The topics are ``clusters``, ``jobs``, ``running``, ``failures``, ``savings``, ``savings-total``,
-    ``credits`` and ``node:<name>``.
+    ``credits``, ``models`` and ``node:<name>``.
     """
 
     topics: tuple[str, ...] = ()
@@ -186,7 +186,7 @@ TASK_ACTIONS = ("stop", "kill", "pause", "throttle", "resume", "migrate")
 STOP_CLUSTER = "stop-cluster"
 LIBRARY_ACTIONS = ("install-library", "uninstall-library")
 JOB_ACTIONS = ("cancel-job", "retry-job")
-DETAIL_KINDS = ("task", "stage", "node", "libraries", "job", "job-task")
+DETAIL_KINDS = ("task", "stage", "node", "libraries", "job", "job-task", "model")
 """Read-only queries, served at ``/v1/details/<kind>``."""
 
 

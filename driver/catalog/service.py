@@ -98,6 +98,11 @@ class CatalogService:
         """Describe all models."""
         return self.catalog.summarize(self._nodes.get_all(), self._nodes.limits, self._downloads)
 
+    async def list_models_in_thread(self) -> list[ModelSummary]:
+        """Like `list_models`, but the event loop keeps running. Use this for polling."""
+        arguments = self._nodes.get_all(), self._nodes.limits, dict(self._downloads)
+        return await asyncio.to_thread(self.catalog.summarize, *arguments)
+
     async def pull(self, request: PullRequest) -> None:
         """Start downloading a model. It is installed and allowed on the target when the download is complete."""
         name = self._check_request(request)

@@ -19,6 +19,7 @@ from computemesh.driver.jobs.queue import QueueState
 from computemesh.driver.jobs.service import JobService
 from computemesh.driver.nodes.processes import sum_usage_by_task
 from computemesh.models.credits import RESERVE_SUFFIX, Transfer, TransferKind
+from computemesh.models.inference import REQUEST_KIND
 from computemesh.protocol.agent import ProcessInfo
 from computemesh.protocol.batch import BATCH_CLUSTER_PREFIX
 from computemesh.protocol.codec import to_builtins
@@ -39,8 +40,11 @@ def add_batch_tasks(counts: TaskCounts, queue: QueueState, user: str | None) -> 
 
 
 async def list_batch_jobs(jobs: JobService, user: str | None) -> dict[str, Any]:
-    """Return the unfinished and the newest jobs, with their age or duration in seconds."""
-    found, now = await jobs.list_jobs(user, MAX_JOBS + 1, MAX_EXPLAINED_JOBS), time.time()
+    """Return the unfinished and the newest jobs, with their age or duration in seconds.
+
+    Single requests to models are omitted. They last for seconds, and would displace the other jobs.
+    """
+    found, now = await jobs.list_jobs(user, MAX_JOBS + 1, MAX_EXPLAINED_JOBS, REQUEST_KIND), time.time()
     shown = sorted(found, key=lambda job: job.state.finished)[:MAX_JOBS]
     rows = [{**to_builtins(job), "seconds": round((job.finished_at or now) - job.created_at, 1)} for job in shown]
     return {"batch_jobs": rows, "more_batch_jobs": len(found) > len(shown)}
@@ -62,13 +66,15 @@ def list_running_tasks(
 def list_node_tasks(
     jobs: JobService, user: str | None, node: str, processes: Sequence[ProcessInfo]
 ) -> list[dict[str, Any]]:
-    """Return the running tasks of a node with their usage. Those of other users have no job ID, index or image."""
+    """Return the running tasks of a node with their usage. Those of other users omit the job, image and model."""
     now, usage, rows = time.time(), sum_usage_by_task(processes), []
     for task in jobs.describe_node(node):
-        hidden = {} if user in (None, task.user) else {"job": "", "index": None, "image": ""}
+        spec = jobs.dispatcher.queue.state.jobs[task.job].spec
+        kind = {"model": spec.command if spec.model else "", "request": spec.interactive}
+        hidden = {} if user in (None, task.user) else {"job": "", "index": None, "image": "", "model": ""}
         used = usage.get((BATCH_CLUSTER_PREFIX + task.user, f"{task.job} {task.index}"), {"cpu": None, "memory": None})
         seconds = round(max(0.0, now - task.started_at), 1)
-        rows.append({**to_builtins(task), **used, "node": node, "seconds": seconds, **hidden})
+        rows.append({**to_builtins(task), **used, **kind, "node": node, "seconds": seconds, **hidden})
     return rows
 
 

@@ -1,4 +1,4 @@
-"""Optional topics of the dashboard feed: clusters, jobs, running tasks, failures, savings, credits and node details.
+"""Optional topics of the dashboard feed: clusters, jobs, tasks, failures, savings, credits, models and node details.
 
 A topic is built for one user, and has details of only that user's clusters. A `user` of None is an administrator.
 """
@@ -16,6 +16,7 @@ from computemesh.driver.accounting.usage import UsageStore
 from computemesh.driver.clusters.service import ClusterService
 from computemesh.driver.dashboard import batch
 from computemesh.driver.dashboard.feed import TaskCounts
+from computemesh.driver.dashboard.models import USAGE_HOURS, ModelOverview
 from computemesh.driver.dashboard.workload import Workload, describe_allocations, describe_cluster
 from computemesh.driver.jobs.service import JobService
 from computemesh.driver.nodes.history import HistoryPoint, SampleHistory
@@ -26,6 +27,7 @@ from computemesh.driver.state.event_log import EventLog
 from computemesh.driver.state.model import JournalRecord
 from computemesh.exceptions import RequestRejectedError
 from computemesh.protocol.batch import BATCH_CLUSTER_PREFIX
+from computemesh.protocol.codec import to_builtins
 
 MAX_PLOT_POINTS = 120
 BUCKET_WIDTHS = (2, 5, 10, 30, 60, 120, 300)
@@ -56,8 +58,9 @@ class TopicBuilder:
         usage: UsageStore,
         prices: Prices,
         jobs: JobService,
+        models: ModelOverview,
     ) -> None:
-        self._jobs = jobs
+        self._jobs, self.models = jobs, models
         self._events, self._nodes, self._clusters = events, nodes, clusters
         self.workload = Workload(clusters, processes)
         self._processes, self._usage, self._prices = processes, usage, prices
@@ -87,6 +90,8 @@ class TopicBuilder:
                 return running | batch.list_running_tasks(self._jobs, user, self._processes.watch)
             case "credits":
                 return await batch.describe_credits(self._jobs, user)
+            case "models":
+                return {"hours": USAGE_HOURS, "models": to_builtins(await self.models.list_models())}
             case "failures":
                 return await self.workload.list_failure_groups(user)
             case "savings":

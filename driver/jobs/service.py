@@ -120,9 +120,11 @@ class JobService:
         self._record("job-submitted", f"{user} submitted {job} with {format_count(len(costs), 'task')}", job, user)
         return Submission(await self._describe(user, job), created=True)
 
-    async def list_jobs(self, user: str | None, count: int, explained: int = 0) -> list[JobInfo]:
+    async def list_jobs(
+        self, user: str | None, count: int, explained: int = 0, omitted_kind: str = ""
+    ) -> list[JobInfo]:
         """Return the newest jobs of a user, or of all users. The first `explained` waiting jobs get their reason."""
-        jobs = await self.read(partial(queries.list_jobs, user=user, count=count))
+        jobs = await self.read(partial(queries.list_jobs, user=user, count=count, omitted_kind=omitted_kind))
         waiting = [job.id for job in jobs if job.counts.pending and not job.counts.running][:explained]
         return [self._complete(job, explain=job.id in waiting) for job in jobs]
 

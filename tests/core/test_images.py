@@ -6,7 +6,7 @@ from dataclasses import asdict
 from itertools import product
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import MagicMock
 
 import msgspec
 import pytest
@@ -99,6 +99,6 @@ def test_runtime_annotation(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_dashboard_hides_images() -> None:
-    jobs = Mock(describe_node=lambda _: [RunningTask("ada", "job-1", 0, ExecutorKind.SHELL, 0.0, "a.io/x")])
+    jobs = MagicMock(describe_node=lambda _: [RunningTask("ada", "job-1", 0, ExecutorKind.SHELL, 0.0, "a.io/x")])
     images = [list_node_tasks(jobs, user, "desk", ())[0]["image"] for user in (None, "ada", "grace")]
     assert images == ["a.io/x", "a.io/x", ""]

@@ -21,7 +21,7 @@ export type Action =
   | 'uninstall-library';
 
 /** See details.ts for the response types. */
-export type DetailKind = 'task' | 'stage' | 'node' | 'libraries' | 'job' | 'job-task';
+export type DetailKind = 'task' | 'stage' | 'node' | 'libraries' | 'job' | 'job-task' | 'model';
 
 /** Selects the task `index` of a batch job, or the page that starts there and has only tasks in `state`. */
 export interface TaskSelection {

@@ -1,6 +1,6 @@
-/** Response types of `/v1/details/<kind>`. See tasks.py, job_details.py and nodes.py in driver/api/. */
+/** Response types of `/v1/details/<kind>`. See tasks.py, job_details.py, model_details.py and nodes.py in driver/api/. */
 
-import type { BatchJob, BatchState, RunningTask } from './topics';
+import type { BatchJob, BatchState, ModelAvailability, RunningTask } from './topics';
 
 /** One attempt to run a task. Times are in seconds and memory is in bytes. Unmeasured values are null. */
 export interface Attempt {
@@ -113,7 +113,19 @@ export interface JobDetails {
   readonly page: { readonly tasks: readonly BatchTask[]; readonly next: number | null } | null;
 }
 
+/** See `ModelNodeRow` in driver/dashboard/models.py. */
+export interface ModelNode {
+  readonly node: string;
+  readonly state: ModelAvailability;
+  /** The bytes that were downloaded so far. */
+  readonly received: number;
+  /** Why the node takes no requests, as a phrase that follows its name. */
+  readonly message: string;
+  readonly tokens_per_second: number | null;
+}
+
 export interface DetailsByKind {
+  readonly model: { readonly nodes: readonly ModelNode[] };
   readonly job: JobDetails;
   readonly 'job-task': { readonly task: BatchTask; readonly log: string };
   readonly task: TaskDetails;

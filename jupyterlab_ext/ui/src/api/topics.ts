@@ -109,6 +109,10 @@ export interface RunningBatchTask {
   readonly index: number | null;
   readonly executor: string;
   readonly image?: string | null;
+  /** The language model. Empty for other executors and other users. */
+  readonly model: string;
+  /** Whether the job is a single request to a model, which is deleted when it ends. */
+  readonly request: boolean;
   readonly cpu: number | null;
   readonly memory: number | null;
   readonly node: string;
@@ -256,6 +260,28 @@ export interface NodeStatus {
   readonly events: readonly { readonly time: number; readonly text: string }[];
 }
 
+export type ModelAvailability = 'loaded' | 'ready' | 'installing' | 'waiting' | 'unavailable' | 'failed';
+
+/** The last rule that matches a node applies. An empty target is the whole mesh. */
+export interface ModelRule {
+  readonly target: { readonly pool: string; readonly node: string };
+  readonly include: boolean;
+}
+
+/** See `ModelRow` in driver/dashboard/models.py. Sizes are in bytes, and 0 means unknown. */
+export interface LanguageModel {
+  readonly name: string;
+  readonly size: number;
+  readonly context: number;
+  readonly allowed: readonly ModelRule[];
+  readonly details: { readonly quantization: string } | null;
+  /** The driver's download from a registry. Null unless it is in progress or has failed. */
+  readonly download: { readonly received: number; readonly size: number; readonly error: string } | null;
+  readonly nodes: Readonly<Partial<Record<ModelAvailability, number>>>;
+  readonly requests: Readonly<Record<'queued' | 'assigned' | 'done' | 'failed', number>>;
+  readonly tokens_per_second: number | null;
+}
+
 export interface TopicData {
   readonly clusters: { readonly clusters: readonly Cluster[] };
   readonly jobs: {
@@ -265,6 +291,8 @@ export interface TopicData {
     readonly more_batch_jobs: boolean;
   };
   readonly credits: Credits;
+  /** Finished requests and speeds are those of the last `hours`. */
+  readonly models: { readonly hours: number; readonly models: readonly LanguageModel[] };
   readonly running: {
     readonly tasks: readonly RunningTask[];
     readonly omitted: number;

@@ -13,6 +13,7 @@ import { FailuresView } from '../views/failures';
 import { JobsView } from '../views/jobs/list';
 import { FocusRequest, useStageFocus } from '../views/jobs/use_stage_focus';
 import { LibrariesView } from '../views/libraries';
+import { ModelsView } from '../views/models/list';
 import { NodesView } from '../views/nodes/list';
 import { SavingsView } from '../views/savings';
 import { TasksView } from '../views/tasks/list';
@@ -24,6 +25,7 @@ const TABS = {
   tasks: 'Tasks',
   clusters: 'Clusters',
   libraries: 'Libraries',
+  models: 'Models',
   failures: 'Failures',
   savings: 'Savings',
   credits: 'Credits',
@@ -37,6 +39,7 @@ const TOPICS: Record<Tab, readonly string[]> = {
   tasks: ['running'],
   clusters: ['clusters'],
   libraries: [],
+  models: ['models'],
   failures: ['failures'],
   savings: ['savings'],
   credits: ['credits'],
@@ -84,6 +87,7 @@ export function TabbedLayout(props: LayoutProps): React.ReactElement {
           {tab === 'tasks' ? <TasksView mesh={mesh} onOpenTask={openTask} onOpenJob={openJob} /> : null}
           {tab === 'clusters' ? <ClustersView mesh={mesh} backend={backend} /> : null}
           {tab === 'libraries' ? <LibrariesView backend={backend} allowedActions={props.allowedActions} /> : null}
+          {tab === 'models' ? <ModelsView mesh={mesh} backend={backend} /> : null}
           {tab === 'failures' ? <FailuresView mesh={mesh} onOpenTask={openTask} /> : null}
           {tab === 'savings' ? <SavingsView mesh={mesh} /> : null}
           {tab === 'credits' ? <CreditsView mesh={mesh} /> : null}

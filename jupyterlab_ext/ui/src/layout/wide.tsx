@@ -11,6 +11,7 @@ import { PlotPage, PlotsView } from '../views/dask_plots';
 import { FailuresView } from '../views/failures';
 import { JobsView } from '../views/jobs/list';
 import { LibrariesView } from '../views/libraries';
+import { ModelsView } from '../views/models/list';
 import { NodesView } from '../views/nodes/list';
 import { SavingsView } from '../views/savings';
 import { TasksView } from '../views/tasks/list';
@@ -18,9 +19,9 @@ import { DetailsPage } from './details_page';
 import type { LayoutProps } from './tabbed';
 
 const TOPICS = ['clusters', 'jobs', 'running', 'failures'];
-const PAGES = ['Libraries and environments', 'Savings', 'Credits', 'Dask plots'] as const;
+const PAGES = ['Libraries and environments', 'Models', 'Savings', 'Credits', 'Dask plots'] as const;
 type Page = (typeof PAGES)[number];
-const PAGE_TOPICS: Partial<Record<Page, readonly string[]>> = { Savings: ['savings'], Credits: ['credits'] };
+const PAGE_TOPICS: Partial<Record<Page, readonly string[]>> = { Models: ['models'], Savings: ['savings'], Credits: ['credits'] };
 
 export function WideLayout(props: LayoutProps): React.ReactElement {
   const { mesh, setTopics, backend } = props;
@@ -40,6 +41,8 @@ export function WideLayout(props: LayoutProps): React.ReactElement {
       <PageFrame name={page} onClose={() => setPage(null)}>
         {page === 'Savings' ? (
           <SavingsView mesh={mesh} />
+        ) : page === 'Models' ? (
+          <ModelsView mesh={mesh} backend={backend} />
         ) : page === 'Credits' ? (
           <CreditsView mesh={mesh} />
         ) : page === 'Dask plots' ? (

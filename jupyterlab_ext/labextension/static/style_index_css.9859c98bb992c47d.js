@@ -1,4 +1,4 @@
-"use strict";(self.rspackChunkcomputemesh_lab=self.rspackChunkcomputemesh_lab||[]).push([["style_index_css"],{"./node_modules/css-loader/dist/cjs.js!./style/batch.css"(e,s,t){var o=t("./node_modules/css-loader/dist/runtime/noSourceMaps.js"),r=t.n(o),i=t("./node_modules/css-loader/dist/runtime/api.js"),a=(t.n(i))()(r());a.push([e.id,`/* Batch jobs and credits. */
+"use strict";(self.rspackChunkcomputemesh_lab=self.rspackChunkcomputemesh_lab||[]).push([["style_index_css"],{"./node_modules/css-loader/dist/cjs.js!./style/batch.css"(e,s,o){var t=o("./node_modules/css-loader/dist/runtime/noSourceMaps.js"),r=o.n(t),i=o("./node_modules/css-loader/dist/runtime/api.js"),a=(o.n(i))()(r());a.push([e.id,`/* Batch jobs and credits. */
 
 .jp-Mesh-jobName {
   color: var(--jp-ui-font-color0);
@@ -96,7 +96,7 @@
     padding-right: 6px;
   }
 }
-`,""]),t.d(s,{},{A:a})},"./node_modules/css-loader/dist/cjs.js!./style/clusters.css"(e,s,t){var o=t("./node_modules/css-loader/dist/runtime/noSourceMaps.js"),r=t.n(o),i=t("./node_modules/css-loader/dist/runtime/api.js"),a=(t.n(i))()(r());a.push([e.id,`/* The clusters table. Each cluster is a row group: its counts, and then its state. */
+`,""]),o.d(s,{},{A:a})},"./node_modules/css-loader/dist/cjs.js!./style/clusters.css"(e,s,o){var t=o("./node_modules/css-loader/dist/runtime/noSourceMaps.js"),r=o.n(t),i=o("./node_modules/css-loader/dist/runtime/api.js"),a=(o.n(i))()(r());a.push([e.id,`/* The clusters table. Each cluster is a row group: its counts, and then its state. */
 
 .jp-Mesh-view.jp-Mesh-compactView {
   flex-grow: 0.5;
@@ -146,7 +146,7 @@
 .jp-Mesh-clusterTable summary {
   cursor: pointer;
 }
-`,""]),t.d(s,{},{A:a})},"./node_modules/css-loader/dist/cjs.js!./style/details.css"(e,s,t){var o=t("./node_modules/css-loader/dist/runtime/noSourceMaps.js"),r=t.n(o),i=t("./node_modules/css-loader/dist/runtime/api.js"),a=(t.n(i))()(r());a.push([e.id,`/* The process table, and the task and node detail pages. */
+`,""]),o.d(s,{},{A:a})},"./node_modules/css-loader/dist/cjs.js!./style/details.css"(e,s,o){var t=o("./node_modules/css-loader/dist/runtime/noSourceMaps.js"),r=o.n(t),i=o("./node_modules/css-loader/dist/runtime/api.js"),a=(o.n(i))()(r());a.push([e.id,`/* The process table, and the task and node detail pages. */
 
 .jp-Mesh-processTable {
   --metrics-width: 184px; /* the last three columns */
@@ -300,7 +300,7 @@
     padding-inline: 2px;
   }
 }
-`,""]),t.d(s,{},{A:a})},"./node_modules/css-loader/dist/cjs.js!./style/index.css"(e,s,t){var o=t("./node_modules/css-loader/dist/runtime/noSourceMaps.js"),r=t.n(o),i=t("./node_modules/css-loader/dist/runtime/api.js"),a=t.n(i),p=t("./node_modules/css-loader/dist/cjs.js!./style/table.css"),n=t("./node_modules/css-loader/dist/cjs.js!./style/views.css"),l=t("./node_modules/css-loader/dist/cjs.js!./style/map.css"),d=t("./node_modules/css-loader/dist/cjs.js!./style/details.css"),h=t("./node_modules/css-loader/dist/cjs.js!./style/jobs.css"),c=t("./node_modules/css-loader/dist/cjs.js!./style/batch.css"),j=t("./node_modules/css-loader/dist/cjs.js!./style/clusters.css"),u=t("./node_modules/css-loader/dist/cjs.js!./style/libraries.css"),m=t("./node_modules/css-loader/dist/cjs.js!./style/lab.css"),x=a()(r());x.i(p.A),x.i(n.A),x.i(l.A),x.i(d.A),x.i(h.A),x.i(c.A),x.i(j.A),x.i(u.A),x.i(m.A),x.push([e.id,`/* The dashboard. All colors come from the theme, to support light, dark and high-contrast themes. */
+`,""]),o.d(s,{},{A:a})},"./node_modules/css-loader/dist/cjs.js!./style/index.css"(e,s,o){var t=o("./node_modules/css-loader/dist/runtime/noSourceMaps.js"),r=o.n(t),i=o("./node_modules/css-loader/dist/runtime/api.js"),a=o.n(i),p=o("./node_modules/css-loader/dist/cjs.js!./style/table.css"),n=o("./node_modules/css-loader/dist/cjs.js!./style/views.css"),l=o("./node_modules/css-loader/dist/cjs.js!./style/map.css"),d=o("./node_modules/css-loader/dist/cjs.js!./style/details.css"),h=o("./node_modules/css-loader/dist/cjs.js!./style/jobs.css"),c=o("./node_modules/css-loader/dist/cjs.js!./style/batch.css"),j=o("./node_modules/css-loader/dist/cjs.js!./style/clusters.css"),u=o("./node_modules/css-loader/dist/cjs.js!./style/libraries.css"),m=o("./node_modules/css-loader/dist/cjs.js!./style/models.css"),x=o("./node_modules/css-loader/dist/cjs.js!./style/lab.css"),b=a()(r());b.i(p.A),b.i(n.A),b.i(l.A),b.i(d.A),b.i(h.A),b.i(c.A),b.i(j.A),b.i(u.A),b.i(m.A),b.i(x.A),b.push([e.id,`/* The dashboard. All colors come from the theme, to support light, dark and high-contrast themes. */
 
 .jp-Mesh {
   --mesh-ready: var(--jp-success-color1);
@@ -594,7 +594,7 @@
     transition: none !important;
   }
 }
-`,""]),t.d(s,{},{A:x})},"./node_modules/css-loader/dist/cjs.js!./style/jobs.css"(e,s,t){var o=t("./node_modules/css-loader/dist/runtime/noSourceMaps.js"),r=t.n(o),i=t("./node_modules/css-loader/dist/runtime/api.js"),a=(t.n(i))()(r());a.push([e.id,`/* Jobs and their stage graphs. */
+`,""]),o.d(s,{},{A:b})},"./node_modules/css-loader/dist/cjs.js!./style/jobs.css"(e,s,o){var t=o("./node_modules/css-loader/dist/runtime/noSourceMaps.js"),r=o.n(t),i=o("./node_modules/css-loader/dist/runtime/api.js"),a=(o.n(i))()(r());a.push([e.id,`/* Jobs and their stage graphs. */
 
 .jp-Mesh-jobs {
   container-type: inline-size;
@@ -782,7 +782,7 @@
   font-size: var(--jp-ui-font-size0);
   padding: 1px 0;
 }
-`,""]),t.d(s,{},{A:a})},"./node_modules/css-loader/dist/cjs.js!./style/lab.css"(e,s,t){var o=t("./node_modules/css-loader/dist/runtime/noSourceMaps.js"),r=t.n(o),i=t("./node_modules/css-loader/dist/runtime/api.js"),a=(t.n(i))()(r());a.push([e.id,`/* Elements outside the panel: Dask plots, the status bar item and links in notebook output. */
+`,""]),o.d(s,{},{A:a})},"./node_modules/css-loader/dist/cjs.js!./style/lab.css"(e,s,o){var t=o("./node_modules/css-loader/dist/runtime/noSourceMaps.js"),r=o.n(t),i=o("./node_modules/css-loader/dist/runtime/api.js"),a=(o.n(i))()(r());a.push([e.id,`/* Elements outside the panel: Dask plots, the status bar item and links in notebook output. */
 
 .jp-Mesh-frame {
   /* Dask plots assume a white background in every theme. */
@@ -825,7 +825,7 @@ body.lm-mod-override-cursor .jp-Mesh-frame {
   font-size: var(--jp-ui-font-size0);
   text-decoration: underline;
 }
-`,""]),t.d(s,{},{A:a})},"./node_modules/css-loader/dist/cjs.js!./style/libraries.css"(e,s,t){var o=t("./node_modules/css-loader/dist/runtime/noSourceMaps.js"),r=t.n(o),i=t("./node_modules/css-loader/dist/runtime/api.js"),a=(t.n(i))()(r());a.push([e.id,`/* The Libraries view. Its tables extend the clusters table. */
+`,""]),o.d(s,{},{A:a})},"./node_modules/css-loader/dist/cjs.js!./style/libraries.css"(e,s,o){var t=o("./node_modules/css-loader/dist/runtime/noSourceMaps.js"),r=o.n(t),i=o("./node_modules/css-loader/dist/runtime/api.js"),a=(o.n(i))()(r());a.push([e.id,`/* The Libraries view. Its tables extend the clusters table. */
 
 .jp-Mesh-libraries > * {
   max-width: 760px;
@@ -895,7 +895,7 @@ body.lm-mod-override-cursor .jp-Mesh-frame {
   min-width: 0;
   padding: 2px 6px;
 }
-`,""]),t.d(s,{},{A:a})},"./node_modules/css-loader/dist/cjs.js!./style/map.css"(e,s,t){var o=t("./node_modules/css-loader/dist/runtime/noSourceMaps.js"),r=t.n(o),i=t("./node_modules/css-loader/dist/runtime/api.js"),a=(t.n(i))()(r());a.push([e.id,`/* The node map. */
+`,""]),o.d(s,{},{A:a})},"./node_modules/css-loader/dist/cjs.js!./style/map.css"(e,s,o){var t=o("./node_modules/css-loader/dist/runtime/noSourceMaps.js"),r=o.n(t),i=o("./node_modules/css-loader/dist/runtime/api.js"),a=(o.n(i))()(r());a.push([e.id,`/* The node map. */
 
 .jp-Mesh-map {
   padding: 0 12px 12px;
@@ -995,7 +995,93 @@ body.lm-mod-override-cursor .jp-Mesh-frame {
   padding: 0;
   position: absolute;
 }
-`,""]),t.d(s,{},{A:a})},"./node_modules/css-loader/dist/cjs.js!./style/table.css"(e,s,t){var o=t("./node_modules/css-loader/dist/runtime/noSourceMaps.js"),r=t.n(o),i=t("./node_modules/css-loader/dist/runtime/api.js"),a=(t.n(i))()(r());a.push([e.id,`/* The node filter and table. */
+`,""]),o.d(s,{},{A:a})},"./node_modules/css-loader/dist/cjs.js!./style/models.css"(e,s,o){var t=o("./node_modules/css-loader/dist/runtime/noSourceMaps.js"),r=o.n(t),i=o("./node_modules/css-loader/dist/runtime/api.js"),a=(o.n(i))()(r());a.push([e.id,`/* The Models view. */
+
+.jp-Mesh-models > * {
+  box-sizing: border-box;
+  max-width: 760px;
+}
+
+.jp-Mesh-models code {
+  display: inline-block;
+}
+
+.jp-Mesh-models .jp-Mesh-list > li {
+  border-bottom-color: var(--mesh-line);
+  padding-block: 10px;
+}
+
+.jp-Mesh-models .jp-Mesh-metrics {
+  grid-template-columns: repeat(auto-fit, minmax(68px, 1fr));
+  padding: 4px 0;
+}
+
+.jp-Mesh-models .jp-Mesh-notice {
+  padding: 6px 8px;
+}
+
+.jp-Mesh-models .jp-Mesh-name {
+  display: flex;
+  font-weight: 400;
+  padding: 3px 0;
+  white-space: normal;
+}
+
+.jp-Mesh-models .jp-Mesh-name > span {
+  color: var(--mesh-muted);
+  flex: 0 0 12px;
+}
+
+.jp-Mesh-fill-installing {
+  background: var(--mesh-warn);
+}
+
+.jp-Mesh-modelNodes .jp-Mesh-filter {
+  padding: 2px 0 6px;
+}
+
+.jp-Mesh-modelNodes .jp-Mesh-button {
+  margin-top: 6px;
+}
+
+.jp-Mesh-modelTable {
+  border-collapse: collapse;
+  font-variant-numeric: tabular-nums;
+  table-layout: fixed;
+  width: 100%;
+}
+
+.jp-Mesh-modelTable :is(th, td) {
+  font-weight: 400;
+  overflow-wrap: anywhere;
+  padding: 3px 6px 3px 0;
+  text-align: left;
+  vertical-align: top;
+}
+
+.jp-Mesh-modelTable [colspan] {
+  padding-top: 0;
+}
+
+.jp-Mesh-modelTable tbody {
+  border-top: 1px solid var(--jp-border-color3);
+}
+
+.jp-Mesh-modelTable thead th {
+  color: var(--mesh-muted);
+  font-size: var(--jp-ui-font-size0);
+}
+
+.jp-Mesh-modelTable thead th:first-child {
+  width: 32%;
+}
+
+.jp-Mesh-modelTable tr > :last-child:not([colspan]) {
+  padding-right: 0;
+  text-align: right;
+  width: 54px;
+}
+`,""]),o.d(s,{},{A:a})},"./node_modules/css-loader/dist/cjs.js!./style/table.css"(e,s,o){var t=o("./node_modules/css-loader/dist/runtime/noSourceMaps.js"),r=o.n(t),i=o("./node_modules/css-loader/dist/runtime/api.js"),a=(o.n(i))()(r());a.push([e.id,`/* The node filter and table. */
 
 /* Filter */
 
@@ -1250,7 +1336,7 @@ body.lm-mod-override-cursor .jp-Mesh-frame {
 .jp-Mesh-unknown {
   color: var(--mesh-muted);
 }
-`,""]),t.d(s,{},{A:a})},"./node_modules/css-loader/dist/cjs.js!./style/views.css"(e,s,t){var o=t("./node_modules/css-loader/dist/runtime/noSourceMaps.js"),r=t.n(o),i=t("./node_modules/css-loader/dist/runtime/api.js"),a=(t.n(i))()(r());a.push([e.id,`/* Layouts and shared components. */
+`,""]),o.d(s,{},{A:a})},"./node_modules/css-loader/dist/cjs.js!./style/views.css"(e,s,o){var t=o("./node_modules/css-loader/dist/runtime/noSourceMaps.js"),r=o.n(t),i=o("./node_modules/css-loader/dist/runtime/api.js"),a=(o.n(i))()(r());a.push([e.id,`/* Layouts and shared components. */
 
 .jp-Mesh-view {
   display: flex;
@@ -1597,4 +1683,4 @@ body.lm-mod-override-cursor .jp-Mesh-frame {
     flex: 1 1 0;
   }
 }
-`,""]),t.d(s,{},{A:a})},"./node_modules/css-loader/dist/runtime/api.js"(e){e.exports=function(e){var s=[];return s.toString=function(){return this.map(function(s){var t="",o=void 0!==s[5];return s[4]&&(t+="@supports (".concat(s[4],") {")),s[2]&&(t+="@media ".concat(s[2]," {")),o&&(t+="@layer".concat(s[5].length>0?" ".concat(s[5]):""," {")),t+=e(s),o&&(t+="}"),s[2]&&(t+="}"),s[4]&&(t+="}"),t}).join("")},s.i=function(e,t,o,r,i){"string"==typeof e&&(e=[[null,e,void 0]]);var a={};if(o)for(var p=0;p<this.length;p++){var n=this[p][0];null!=n&&(a[n]=!0)}for(var l=0;l<e.length;l++){var d=[].concat(e[l]);o&&a[d[0]]||(void 0!==i&&(void 0===d[5]||(d[1]="@layer".concat(d[5].length>0?" ".concat(d[5]):""," {").concat(d[1],"}")),d[5]=i),t&&(d[2]&&(d[1]="@media ".concat(d[2]," {").concat(d[1],"}")),d[2]=t),r&&(d[4]?(d[1]="@supports (".concat(d[4],") {").concat(d[1],"}"),d[4]=r):d[4]="".concat(r)),s.push(d))}},s}},"./node_modules/css-loader/dist/runtime/noSourceMaps.js"(e){e.exports=function(e){return e[1]}},"./style/index.css"(e,s,t){t.r(s);var o=t("./node_modules/style-loader/dist/runtime/injectStylesIntoStyleTag.js"),r=t.n(o),i=t("./node_modules/style-loader/dist/runtime/styleDomAPI.js"),a=t.n(i),p=t("./node_modules/style-loader/dist/runtime/insertBySelector.js"),n=t.n(p),l=t("./node_modules/style-loader/dist/runtime/setAttributesWithoutAttributes.js"),d=t.n(l),h=t("./node_modules/style-loader/dist/runtime/insertStyleElement.js"),c=t.n(h),j=t("./node_modules/style-loader/dist/runtime/styleTagTransform.js"),u=t.n(j),m=t("./node_modules/css-loader/dist/cjs.js!./style/index.css"),x={};x.styleTagTransform=u(),x.setAttributes=d(),x.insert=n().bind(null,"head"),x.domAPI=a(),x.insertStyleElement=c(),r()(m.A,x);let b=m.A&&m.A.locals?m.A.locals:void 0;t.d(s,{},{default:b})},"./node_modules/style-loader/dist/runtime/injectStylesIntoStyleTag.js"(e){var s=[];function t(e){for(var t=-1,o=0;o<s.length;o++)if(s[o].identifier===e){t=o;break}return t}function o(e,o){for(var r={},i=[],a=0;a<e.length;a++){var p=e[a],n=o.base?p[0]+o.base:p[0],l=r[n]||0,d="".concat(n," ").concat(l);r[n]=l+1;var h=t(d),c={css:p[1],media:p[2],sourceMap:p[3],supports:p[4],layer:p[5]};if(-1!==h)s[h].references++,s[h].updater(c);else{var j=function(e,s){var t=s.domAPI(s);return t.update(e),function(s){s?(s.css!==e.css||s.media!==e.media||s.sourceMap!==e.sourceMap||s.supports!==e.supports||s.layer!==e.layer)&&t.update(e=s):t.remove()}}(c,o);o.byIndex=a,s.splice(a,0,{identifier:d,updater:j,references:1})}i.push(d)}return i}e.exports=function(e,r){var i=o(e=e||[],r=r||{});return function(e){e=e||[];for(var a=0;a<i.length;a++){var p=t(i[a]);s[p].references--}for(var n=o(e,r),l=0;l<i.length;l++){var d=t(i[l]);0===s[d].references&&(s[d].updater(),s.splice(d,1))}i=n}}},"./node_modules/style-loader/dist/runtime/insertBySelector.js"(e){var s={};e.exports=function(e,t){var o=function(e){if(void 0===s[e]){var t=document.querySelector(e);if(window.HTMLIFrameElement&&t instanceof window.HTMLIFrameElement)try{t=t.contentDocument.head}catch(e){t=null}s[e]=t}return s[e]}(e);if(!o)throw Error("Couldn't find a style target. This probably means that the value for the 'insert' parameter is invalid.");o.appendChild(t)}},"./node_modules/style-loader/dist/runtime/insertStyleElement.js"(e){e.exports=function(e){var s=document.createElement("style");return e.setAttributes(s,e.attributes),e.insert(s,e.options),s}},"./node_modules/style-loader/dist/runtime/setAttributesWithoutAttributes.js"(e,s,t){e.exports=function(e){var s=t.nc;s&&e.setAttribute("nonce",s)}},"./node_modules/style-loader/dist/runtime/styleDomAPI.js"(e){e.exports=function(e){if("u"<typeof document)return{update:function(){},remove:function(){}};var s=e.insertStyleElement(e);return{update:function(t){var o,r,i;o="",t.supports&&(o+="@supports (".concat(t.supports,") {")),t.media&&(o+="@media ".concat(t.media," {")),(r=void 0!==t.layer)&&(o+="@layer".concat(t.layer.length>0?" ".concat(t.layer):""," {")),o+=t.css,r&&(o+="}"),t.media&&(o+="}"),t.supports&&(o+="}"),(i=t.sourceMap)&&"u">typeof btoa&&(o+="\n/*# sourceMappingURL=data:application/json;base64,".concat(btoa(unescape(encodeURIComponent(JSON.stringify(i))))," */")),e.styleTagTransform(o,s,e.options)},remove:function(){var e;null===(e=s).parentNode||e.parentNode.removeChild(e)}}}},"./node_modules/style-loader/dist/runtime/styleTagTransform.js"(e){e.exports=function(e,s){if(s.styleSheet)s.styleSheet.cssText=e;else{for(;s.firstChild;)s.removeChild(s.firstChild);s.appendChild(document.createTextNode(e))}}}}]);
+`,""]),o.d(s,{},{A:a})},"./node_modules/css-loader/dist/runtime/api.js"(e){e.exports=function(e){var s=[];return s.toString=function(){return this.map(function(s){var o="",t=void 0!==s[5];return s[4]&&(o+="@supports (".concat(s[4],") {")),s[2]&&(o+="@media ".concat(s[2]," {")),t&&(o+="@layer".concat(s[5].length>0?" ".concat(s[5]):""," {")),o+=e(s),t&&(o+="}"),s[2]&&(o+="}"),s[4]&&(o+="}"),o}).join("")},s.i=function(e,o,t,r,i){"string"==typeof e&&(e=[[null,e,void 0]]);var a={};if(t)for(var p=0;p<this.length;p++){var n=this[p][0];null!=n&&(a[n]=!0)}for(var l=0;l<e.length;l++){var d=[].concat(e[l]);t&&a[d[0]]||(void 0!==i&&(void 0===d[5]||(d[1]="@layer".concat(d[5].length>0?" ".concat(d[5]):""," {").concat(d[1],"}")),d[5]=i),o&&(d[2]&&(d[1]="@media ".concat(d[2]," {").concat(d[1],"}")),d[2]=o),r&&(d[4]?(d[1]="@supports (".concat(d[4],") {").concat(d[1],"}"),d[4]=r):d[4]="".concat(r)),s.push(d))}},s}},"./node_modules/css-loader/dist/runtime/noSourceMaps.js"(e){e.exports=function(e){return e[1]}},"./style/index.css"(e,s,o){o.r(s);var t=o("./node_modules/style-loader/dist/runtime/injectStylesIntoStyleTag.js"),r=o.n(t),i=o("./node_modules/style-loader/dist/runtime/styleDomAPI.js"),a=o.n(i),p=o("./node_modules/style-loader/dist/runtime/insertBySelector.js"),n=o.n(p),l=o("./node_modules/style-loader/dist/runtime/setAttributesWithoutAttributes.js"),d=o.n(l),h=o("./node_modules/style-loader/dist/runtime/insertStyleElement.js"),c=o.n(h),j=o("./node_modules/style-loader/dist/runtime/styleTagTransform.js"),u=o.n(j),m=o("./node_modules/css-loader/dist/cjs.js!./style/index.css"),x={};x.styleTagTransform=u(),x.setAttributes=d(),x.insert=n().bind(null,"head"),x.domAPI=a(),x.insertStyleElement=c(),r()(m.A,x);let b=m.A&&m.A.locals?m.A.locals:void 0;o.d(s,{},{default:b})},"./node_modules/style-loader/dist/runtime/injectStylesIntoStyleTag.js"(e){var s=[];function o(e){for(var o=-1,t=0;t<s.length;t++)if(s[t].identifier===e){o=t;break}return o}function t(e,t){for(var r={},i=[],a=0;a<e.length;a++){var p=e[a],n=t.base?p[0]+t.base:p[0],l=r[n]||0,d="".concat(n," ").concat(l);r[n]=l+1;var h=o(d),c={css:p[1],media:p[2],sourceMap:p[3],supports:p[4],layer:p[5]};if(-1!==h)s[h].references++,s[h].updater(c);else{var j=function(e,s){var o=s.domAPI(s);return o.update(e),function(s){s?(s.css!==e.css||s.media!==e.media||s.sourceMap!==e.sourceMap||s.supports!==e.supports||s.layer!==e.layer)&&o.update(e=s):o.remove()}}(c,t);t.byIndex=a,s.splice(a,0,{identifier:d,updater:j,references:1})}i.push(d)}return i}e.exports=function(e,r){var i=t(e=e||[],r=r||{});return function(e){e=e||[];for(var a=0;a<i.length;a++){var p=o(i[a]);s[p].references--}for(var n=t(e,r),l=0;l<i.length;l++){var d=o(i[l]);0===s[d].references&&(s[d].updater(),s.splice(d,1))}i=n}}},"./node_modules/style-loader/dist/runtime/insertBySelector.js"(e){var s={};e.exports=function(e,o){var t=function(e){if(void 0===s[e]){var o=document.querySelector(e);if(window.HTMLIFrameElement&&o instanceof window.HTMLIFrameElement)try{o=o.contentDocument.head}catch(e){o=null}s[e]=o}return s[e]}(e);if(!t)throw Error("Couldn't find a style target. This probably means that the value for the 'insert' parameter is invalid.");t.appendChild(o)}},"./node_modules/style-loader/dist/runtime/insertStyleElement.js"(e){e.exports=function(e){var s=document.createElement("style");return e.setAttributes(s,e.attributes),e.insert(s,e.options),s}},"./node_modules/style-loader/dist/runtime/setAttributesWithoutAttributes.js"(e,s,o){e.exports=function(e){var s=o.nc;s&&e.setAttribute("nonce",s)}},"./node_modules/style-loader/dist/runtime/styleDomAPI.js"(e){e.exports=function(e){if("u"<typeof document)return{update:function(){},remove:function(){}};var s=e.insertStyleElement(e);return{update:function(o){var t,r,i;t="",o.supports&&(t+="@supports (".concat(o.supports,") {")),o.media&&(t+="@media ".concat(o.media," {")),(r=void 0!==o.layer)&&(t+="@layer".concat(o.layer.length>0?" ".concat(o.layer):""," {")),t+=o.css,r&&(t+="}"),o.media&&(t+="}"),o.supports&&(t+="}"),(i=o.sourceMap)&&"u">typeof btoa&&(t+="\n/*# sourceMappingURL=data:application/json;base64,".concat(btoa(unescape(encodeURIComponent(JSON.stringify(i))))," */")),e.styleTagTransform(t,s,e.options)},remove:function(){var e;null===(e=s).parentNode||e.parentNode.removeChild(e)}}}},"./node_modules/style-loader/dist/runtime/styleTagTransform.js"(e){e.exports=function(e,s){if(s.styleSheet)s.styleSheet.cssText=e;else{for(;s.firstChild;)s.removeChild(s.firstChild);s.appendChild(document.createTextNode(e))}}}}]);
