@@ -133,7 +133,7 @@ class Driver:
         # Each installation makes two requests: one for the script and one for the wheel.
         self.installer = InstallerService(self.identity, auth.authority.pin, 2 * auth.enrollments_per_minute)
         self.upgrades = UpgradeService(events, nodes, connections, self.allocations, self.installer)
-        overview = ModelOverview(self.models, self.jobs)
+        overview = ModelOverview(self.models, self.jobs, self.plans)
         self.topics = TopicBuilder(
             events, nodes, self.clusters, self.processes, self.usage, self.prices, self.jobs, overview
         )

@@ -18,6 +18,7 @@ from computemesh.driver.jobs.credits import list_transfers
 from computemesh.driver.jobs.queue import QueueState
 from computemesh.driver.jobs.service import JobService
 from computemesh.driver.nodes.processes import sum_usage_by_task
+from computemesh.models.batch import ExecutorKind
 from computemesh.models.credits import RESERVE_SUFFIX, Transfer, TransferKind
 from computemesh.models.inference import REQUEST_KIND
 from computemesh.protocol.agent import ProcessInfo
@@ -28,6 +29,8 @@ MAX_JOBS = 50
 MAX_EXPLAINED_JOBS = 5
 """Finding the reason why a job waits examines every node."""
 MAX_TRANSFERS = 50
+OMITTED_KINDS = (REQUEST_KIND, ExecutorKind.MEMBER)
+"""The Models view covers these jobs. They are deleted when they end, and would displace the other jobs."""
 
 
 def add_batch_tasks(counts: TaskCounts, queue: QueueState, user: str | None) -> TaskCounts:
@@ -40,11 +43,8 @@ def add_batch_tasks(counts: TaskCounts, queue: QueueState, user: str | None) -> 
 
 
 async def list_batch_jobs(jobs: JobService, user: str | None) -> dict[str, Any]:
-    """Return the unfinished and the newest jobs, with their age or duration in seconds.
-
-    Single requests to models are omitted. They last for seconds, and would displace the other jobs.
-    """
-    found, now = await jobs.list_jobs(user, MAX_JOBS + 1, MAX_EXPLAINED_JOBS, REQUEST_KIND), time.time()
+    """Return the unfinished and the newest jobs, with their age or duration in seconds."""
+    found, now = await jobs.list_jobs(user, MAX_JOBS + 1, MAX_EXPLAINED_JOBS, OMITTED_KINDS), time.time()
     shown = sorted(found, key=lambda job: job.state.finished)[:MAX_JOBS]
     rows = [{**to_builtins(job), "seconds": round((job.finished_at or now) - job.created_at, 1)} for job in shown]
     return {"batch_jobs": rows, "more_batch_jobs": len(found) > len(shown)}
@@ -70,7 +70,8 @@ def list_node_tasks(
     now, usage, rows = time.time(), sum_usage_by_task(processes), []
     for task in jobs.describe_node(node):
         spec = jobs.dispatcher.queue.state.jobs[task.job].spec
-        kind = {"model": spec.command if spec.model else "", "request": spec.interactive}
+        model = spec.command if task.executor in (ExecutorKind.MODEL, ExecutorKind.MEMBER) else ""
+        kind = {"model": model, "request": spec.interactive}
         hidden = {} if user in (None, task.user) else {"job": "", "index": None, "image": "", "model": ""}
         used = usage.get((BATCH_CLUSTER_PREFIX + task.user, f"{task.job} {task.index}"), {"cpu": None, "memory": None})
         seconds = round(max(0.0, now - task.started_at), 1)

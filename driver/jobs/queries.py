@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from contextlib import closing
 
 import msgspec
@@ -25,10 +26,12 @@ def decode_files(text: str) -> tuple[JobFile, ...]:
     return msgspec.json.decode(text, type=tuple[JobFile, ...]) if text else ()
 
 
-def list_jobs(connection: sa.Connection, user: str | None, count: int, omitted_kind: str = "") -> list[JobInfo]:
+def list_jobs(
+    connection: sa.Connection, user: str | None, count: int, omitted_kinds: Collection[str] = ()
+) -> list[JobInfo]:
     """Return up to `count` jobs of one user or of all, newest first. Unfinished jobs take precedence."""
     query = _SUMMARY if user is None else _SUMMARY.where(jobs.c.user == user)
-    query = query.where(jobs.c.kind != omitted_kind)
+    query = query.where(jobs.c.kind.not_in(omitted_kinds))
     rows = list(connection.execute(query.where(jobs.c.finished_at.is_(None)).limit(count)))
     rows += connection.execute(query.where(jobs.c.finished_at.is_not(None)).limit(count - len(rows)))
     return [_describe(row) for row in sorted(rows, key=lambda row: -row.number)]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import replace
 from functools import partial
 from typing import TypeVar
@@ -121,10 +121,10 @@ class JobService:
         return Submission(await self._describe(user, job), created=True)
 
     async def list_jobs(
-        self, user: str | None, count: int, explained: int = 0, omitted_kind: str = ""
+        self, user: str | None, count: int, explained: int = 0, omitted_kinds: Collection[str] = ()
     ) -> list[JobInfo]:
         """Return the newest jobs of a user, or of all users. The first `explained` waiting jobs get their reason."""
-        jobs = await self.read(partial(queries.list_jobs, user=user, count=count, omitted_kind=omitted_kind))
+        jobs = await self.read(partial(queries.list_jobs, user=user, count=count, omitted_kinds=omitted_kinds))
         waiting = [job.id for job in jobs if job.counts.pending and not job.counts.running][:explained]
         return [self._complete(job, explain=job.id in waiting) for job in jobs]
 

@@ -10,7 +10,7 @@ import pytest
 from computemesh.driver.api.metrics import ModelCollector, render_metrics
 from computemesh.driver.catalog.catalog import Catalog
 from computemesh.driver.dashboard import batch, models
-from computemesh.driver.dashboard.models import ModelOverview, build_snapshot
+from computemesh.driver.dashboard.models import ModelOverview, build_snapshot, select_plans
 from computemesh.driver.jobs.model_usage import RequestCounts
 from computemesh.driver.jobs.service import JobService
 from computemesh.exceptions import RequestRejectedError
@@ -28,6 +28,7 @@ from computemesh.models.catalog import (
     Target,
 )
 from computemesh.models.inference import Answer, ModelSettings, ModelUsage
+from computemesh.models.plans import Member, Plan, PlanRequest, PlanState
 from computemesh.protocol.batch import Outcome
 from computemesh.protocol.codec import to_builtins
 from tests.driver.dashboard.test_feed import LIMITS, make_node
@@ -57,6 +58,19 @@ def summarize_mesh(count):
     return catalog.summarize(nodes, LIMITS, downloads)
 
 
+def make_plan(number, state, model=MODEL, **fields):
+    members = (
+        Member("node-005", 0, 12, 9 * 10**8, 10**9, job="job-1"),
+        Member("node-006", 12, 16, 12 * 10**8, 15 * 10**8, 0.0004, "job-2"),
+    )
+    return Plan(f"plan-{number}", model, "grace", number, state, PlanRequest(model), **{"members": members, **fields})
+
+
+def make_overview(jobs, summaries, plans):
+    catalog = SimpleNamespace(list_models_in_thread=AsyncMock(return_value=summaries))
+    return ModelOverview(catalog, jobs, SimpleNamespace(list_plans=AsyncMock(return_value=plans)))
+
+
 @pytest.fixture
 def queue(tmp_path):
     queue = open_queue(tmp_path / "state.db")
@@ -82,7 +96,7 @@ def submit_prompts(queue, user, count, interactive=False):
 
 
 def test_node_states():
-    snapshot = build_snapshot(summarize_mesh(7), {}, [])
+    snapshot = build_snapshot(summarize_mesh(7), {}, [], [])
     assert snapshot.models[0].nodes == {"loaded": 1, "installing": 1, "failed": 1, "unavailable": 2, "ready": 2}
     rows = snapshot.nodes[MODEL]
     assert [int(row.node[-1]) for row in rows] == [2, 1, 0, 5, 6, 3, 4]
@@ -95,9 +109,17 @@ def test_speed_is_weighted_by_time():
         ModelUsage(MODEL, node="node-001", completion_tokens=90, generation_seconds=9),
         ModelUsage(MODEL, node="node-002", succeeded=3, prompt_tokens=50),
     ]
-    snapshot = build_snapshot(summarize_mesh(3), {}, usage)
+    snapshot = build_snapshot(summarize_mesh(3), {}, usage, [])
     assert [model.tokens_per_second for model in snapshot.models] == [19, None, None]
     assert [row.tokens_per_second for row in snapshot.nodes[MODEL]] == [None, 10, 100]
+
+
+def test_active_plan_comes_first():
+    plans = [make_plan(number, PlanState.PLANNED) for number in range(1, 5)]
+    plans += [make_plan(0, PlanState.WAITING, reason="desk is dead.", problem="Add nodes.")]
+    rows = select_plans([*plans, make_plan(9, PlanState.SERVING, "other")], MODEL)
+    assert [row.id for row in rows] == ["plan-0", "plan-4", "plan-3"]
+    assert rows[0].message == "desk is dead. Add nodes."
 
 
 async def test_totals_name_no_user(queue, jobs):
@@ -109,16 +131,16 @@ async def test_totals_name_no_user(queue, jobs):
         leases = [transaction.claim(job, "node-000").lease for _ in range(6)]
         for lease, outcome in zip(leases, (Outcome.SUCCEEDED, Outcome.SUCCEEDED, Outcome.FAILED), strict=False):
             transaction.finish("node-000", make_report(lease, outcome, msgspec.json.encode(answer)), "ann")
-    overview = ModelOverview(SimpleNamespace(list_models_in_thread=AsyncMock(return_value=summarize_mesh(1))), jobs)
+    overview = make_overview(jobs, summarize_mesh(1), [make_plan(1, PlanState.STOPPED, reason="grace stopped it.")])
     rows, nodes = await overview.list_models(), await overview.list_nodes(MODEL)
     assert rows[0].requests == RequestCounts(5, 3, 2, 1, prompt_tokens=10, completion_tokens=40)
     assert rows[0].tokens_per_second == nodes[0].tokens_per_second == 10
-    assert not [word for word in ("grace", "edsger", "secret", job) if word in str(to_builtins([rows, nodes]))]
+    assert not [word for word in ("grace", "edsger", "secret", "job-") if word in str(to_builtins([rows, nodes]))]
 
 
 async def test_viewers_share_snapshot(jobs, monkeypatch):
     monkeypatch.setattr(models, "MIN_REFRESH_INTERVAL", 3600)
-    overview = ModelOverview(SimpleNamespace(list_models_in_thread=AsyncMock(return_value=[])), jobs)
+    overview = make_overview(jobs, [], [])
     assert await overview.list_models() is await overview.list_models()
     with pytest.raises(RequestRejectedError, match="no model 'gone'"):
         await overview.list_nodes("gone")

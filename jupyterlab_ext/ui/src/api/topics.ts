@@ -268,6 +268,27 @@ export interface ModelRule {
   readonly include: boolean;
 }
 
+/** See `Member` in computemesh/models/plans.py. Sizes are in bytes, and `round_trip` is in seconds. */
+export interface PlanMember {
+  readonly node: string;
+  /** Counts from 0. */
+  readonly first_layer: number;
+  readonly layers: number;
+  readonly memory: number;
+  readonly free_memory: number;
+  readonly round_trip: number;
+}
+
+/** See `PlanRow` in driver/dashboard/models.py. */
+export interface Plan {
+  readonly id: string;
+  readonly created_at: number;
+  readonly state: 'planned' | 'infeasible' | 'starting' | 'serving' | 'waiting' | 'replaced' | 'failed' | 'stopped';
+  /** The first one is the head, which takes the requests. */
+  readonly members: readonly PlanMember[];
+  readonly message: string;
+}
+
 /** See `ModelRow` in driver/dashboard/models.py. Sizes are in bytes, and 0 means unknown. */
 export interface LanguageModel {
   readonly name: string;
@@ -280,6 +301,8 @@ export interface LanguageModel {
   readonly nodes: Readonly<Partial<Record<ModelAvailability, number>>>;
   readonly requests: Readonly<Record<'queued' | 'assigned' | 'done' | 'failed', number>>;
   readonly tokens_per_second: number | null;
+  /** The active plan, if any, and then the newest ones. */
+  readonly plans: readonly Plan[];
 }
 
 export interface TopicData {

@@ -1,4 +1,4 @@
-/** The Models view: each language model with its requests, its speed and its availability. */
+/** The Models view: each language model with its requests, speed, availability and plans. */
 
 import * as React from 'react';
 
@@ -8,6 +8,7 @@ import { getTopic, LanguageModel, ModelAvailability } from '../../api/topics';
 import { Placeholder, StackedBar } from '../../components/common';
 import { formatBytes, formatCount, pluralize } from '../../utils/format';
 import { ModelNodes } from './nodes';
+import { Plans } from './plans';
 import { describeAllowlist } from './text';
 
 const REQUEST_STATES = ['queued', 'assigned', 'done', 'failed'] as const;
@@ -94,6 +95,7 @@ function ModelRow(props: { model: LanguageModel; first: boolean; backend: Backen
       ) : added ? (
         <span className="jp-Mesh-caption">No node has the model.</span>
       ) : null}
+      <Plans plans={model.plans} />
     </li>
   );
 }
@@ -113,7 +115,7 @@ function DownloadProgress({ received, size, error }: NonNullable<LanguageModel['
   ) : (
     <>
       <StackedBar segments={[['jp-Mesh-fill-installing', received]]} total={size} />
-      <span className="jp-Mesh-caption">{`Downloading to the driver: ${formatBytes(received)} of ${formatBytes(size)}`}</span>
+      <span className="jp-Mesh-caption">{`Downloading: ${formatBytes(received)} of ${formatBytes(size)}`}</span>
     </>
   );
 }

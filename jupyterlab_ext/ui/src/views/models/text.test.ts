@@ -1,7 +1,12 @@
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
 
-import { describeAllowlist } from './text';
+import { describeAllowlist, describeLayers } from './text';
+
+test('layer ranges include both ends', () => {
+  const texts = [0, 1, 15].map(layers => describeLayers({ first_layer: 10, layers }));
+  assert.deepEqual(texts, ['none', '10', '10–24']);
+});
 
 test('the allowlist names its rules in order', () => {
   assert.equal(describeAllowlist([]), 'Not allowed');

@@ -1,7 +1,7 @@
 /** The texts of the Models view, and the filter of its node table. */
 
 import type { ModelNode } from '../../api/details';
-import type { ModelRule } from '../../api/topics';
+import type { ModelRule, PlanMember } from '../../api/topics';
 import { clampPercent } from '../../utils/format';
 
 /** Return a sentence such as "Allowed on all nodes, not on pool lab". Later rules take precedence. */
@@ -21,6 +21,11 @@ export function describeState({ state, received }: ModelNode, size: number): str
 /** Return why a node takes no requests, unless its state says so already. */
 export function describeReason({ state, message }: ModelNode): string {
   return state === 'installing' ? '' : message.charAt(0).toUpperCase() + message.slice(1);
+}
+
+/** Return a range such as "0–14". Layers count from 0, as in `mesh models plan`. */
+export function describeLayers({ first_layer: first, layers }: Pick<PlanMember, 'first_layer' | 'layers'>): string {
+  return layers === 0 ? 'none' : layers === 1 ? `${first}` : `${first}–${first + layers - 1}`;
 }
 
 /** Return the nodes whose name, state or reason contain every word of `filter`. */

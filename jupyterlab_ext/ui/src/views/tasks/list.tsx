@@ -63,13 +63,14 @@ export function taskToRow(task: RunningTask, withNode: boolean): ProcessRow {
 
 /** `position` identifies the task of another user, which has no job ID. */
 export function batchTaskToRow(task: RunningBatchTask, position: number, withNode: boolean): ProcessRow {
-  // The job of a single request would be gone by the time its page is open.
-  const job = task.request ? '' : task.job;
+  // These jobs have no page, because they are deleted when they end.
+  const role = task.request ? 'model request' : task.executor === 'member' ? 'model layers' : '';
+  const job = role ? '' : task.job;
   const executor = task.model ? `model ${task.model}` : task.executor;
   const caption = [withNode ? task.node : '', task.user, job, executor, task.image ? `image ${task.image}` : ''];
   return {
     id: task.job ? `${task.job} ${task.index}` : `batch ${position}`,
-    name: task.request ? 'model request' : job ? `Task ${task.index}` : 'batch task',
+    name: role || (job ? `Task ${task.index}` : 'batch task'),
     caption: caption.filter(Boolean).join(' · '),
     cpu: task.cpu,
     memory: task.memory,

@@ -204,7 +204,7 @@
     padding-bottom: calc(5px + 1.4em);
   }
 
-  .jp-Mesh-processTable .jp-Mesh-name {
+  .jp-Mesh-processTable :is(.jp-Mesh-name, .jp-Mesh-subtitle) {
     margin-right: calc(12px - var(--metrics-width));
     max-width: none;
   }
@@ -1080,6 +1080,36 @@ body.lm-mod-override-cursor .jp-Mesh-frame {
   padding-right: 0;
   text-align: right;
   width: 54px;
+}
+
+.jp-Mesh-models summary {
+  color: var(--mesh-muted);
+  cursor: pointer;
+  padding-block: 3px;
+}
+
+.jp-Mesh-plan {
+  border-left: 3px solid var(--mesh-line);
+  margin-top: 6px;
+  padding-left: 8px;
+}
+
+.jp-Mesh-plan .jp-Mesh-modelTable {
+  table-layout: auto;
+}
+
+.jp-Mesh-plan :is(td, thead th) {
+  overflow-wrap: normal;
+}
+
+.jp-Mesh-plan :is(.jp-Mesh-note, td:nth-child(even)) {
+  white-space: nowrap;
+}
+
+@container (max-width: 300px) {
+  .jp-Mesh-plan .jp-Mesh-modelTable {
+    font-size: var(--jp-ui-font-size0);
+  }
 }
 `,""]),o.d(s,{},{A:a})},"./node_modules/css-loader/dist/cjs.js!./style/table.css"(e,s,o){var t=o("./node_modules/css-loader/dist/runtime/noSourceMaps.js"),r=o.n(t),i=o("./node_modules/css-loader/dist/runtime/api.js"),a=(o.n(i))()(r());a.push([e.id,`/* The node filter and table. */
 
