@@ -228,6 +228,10 @@ class Dispatcher:
             raise InvalidJobError("The result is too large or is not JSON.")
 
     def _exclude_if_unsuitable(self, job: ActiveJob, node: str, report: TaskFinished) -> None:
+        if job.spec.model is not None and report.outcome in (Outcome.SUCCEEDED, Outcome.FAILED):
+            self.shares.record_attempt(job.id, node, failed := report.outcome is Outcome.FAILED)
+            if failed:
+                self._reallocate()
         if report.outcome is Outcome.OWNER_TIMEOUT:
             others = [other for other in self._nodes.cached if other.health is not Health.DEAD]
             if not placement.allows_more_time(job, self._nodes.get(node), others, self.shares.catalog):

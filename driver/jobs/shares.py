@@ -13,6 +13,7 @@ from computemesh.driver.catalog.catalog import Catalog
 from computemesh.driver.jobs import placement
 from computemesh.driver.jobs.model import ActiveJob
 from computemesh.driver.jobs.model_capacity import ModelCapacity
+from computemesh.driver.jobs.model_failures import EngineFailures
 from computemesh.driver.jobs.queue import JobQueue
 from computemesh.models.batch import JobSpec
 from computemesh.models.clusters import ClusterOptions
@@ -55,6 +56,8 @@ class JobShares:
         """By job and node."""
         self._succeeded: Mapping[str, int] = {}
         """By job, the number of succeeded tasks when one of its exclusions last timed out."""
+        self._failures = self._applied_failures = EngineFailures()
+        """The current failures, and those that `eligible` reflects."""
 
     @property
     def users(self) -> set[str]:
@@ -85,6 +88,13 @@ class JobShares:
         nodes = {**self.exclusions.get(job, {}), node: Exclusion(reason, time.monotonic())}
         self.exclusions = {**self.exclusions, job: nodes}
 
+    def record_attempt(self, job: str, node: str, failed: bool) -> None:
+        """Let a model job prefer other nodes after a failed attempt, until the node answers one of its requests."""
+        if failed:
+            self._failures = self._failures.add(job, node, time.monotonic(), self._queue.state.jobs)
+        elif (job, node) in self._failures.deadlines:
+            self._failures = self._failures.remove(job, node)
+
     def clear_exclusions(self, job: str) -> None:
         """Let all nodes try a job again."""
         self.exclusions = {**self.exclusions, job: {}}
@@ -105,9 +115,11 @@ class JobShares:
         }
 
     def get_eligible(self) -> Mapping[str, frozenset[str]]:
-        """Return `eligible` without the nodes that were excluded since the last round."""
-        eligible = self.eligible
+        """Return `eligible` without the nodes that were excluded or have failed since the last round."""
+        applied, eligible = self._applied_failures, self.eligible
         changed = {job: eligible[job].difference(nodes) for job, nodes in self.exclusions.items() if job in eligible}
+        for (job, node), _ in self._failures.deadlines.items() - applied.deadlines.items():
+            changed[job] = changed.get(job, eligible.get(job, frozenset())) - {node}
         return {**eligible, **changed} if changed else eligible
 
     def build_claims(
@@ -121,7 +133,7 @@ class JobShares:
             if lease.node in slots and not lease.plan:
                 running[lease.job].append(lease.node)
                 models.add(state.jobs[lease.job], lease.node)
-        now = time.monotonic()
+        now, failures = time.monotonic(), self._failures
         self._first_seen = {job: self._first_seen.get(job, now) for job in state.jobs}
         jobs: defaultdict[str, list[ActiveJob]] = defaultdict(list)
         for job in state.jobs.values():
@@ -148,6 +160,7 @@ class JobShares:
                 if job.spec.model is None:
                     wanted.append((job.spec, pending + len(running[job.id]), usable))
                     continue
+                eligible[job.id] = usable = failures.select(job.id, usable, now)
                 if now - self._first_seen[job.id] < LOADED_MODEL_WAIT and (loaded := models.select_loaded(job, usable)):
                     eligible[job.id] = usable = loaded
                 # The allocator does not know the engines' limits either. If all are full, the job needs any slot to
@@ -160,6 +173,7 @@ class JobShares:
                 ClusterClaim(claim_id, user, options, demand, 0, held, busy.get(user, {}), usage=usage.get(user, 0.0))
             )
         self.eligible, self.usage = eligible, usage
+        self._applied_failures = failures
         return claims
 
     def apply(self, assignment: Assignment, offered: set[str], max_slots: Mapping[str, int]) -> None:

@@ -17,6 +17,7 @@ from computemesh.driver.jobs import credits as ledger
 from computemesh.driver.jobs import queries
 from computemesh.driver.jobs.claims import ClaimLimits, ClaimRound
 from computemesh.driver.jobs.dispatcher import Dispatcher
+from computemesh.driver.jobs.model_failures import EngineFailures
 from computemesh.driver.jobs.model_usage import list_usage
 from computemesh.driver.jobs.shares import JobShares
 from computemesh.driver.jobs.streams import DIVERGED, AnswerStream
@@ -231,6 +232,26 @@ def test_batch_does_not_starve_other_user(queue, model):
         if any(task.job == job for _, task in running):
             return
     pytest.fail("The request never started.")
+
+
+@pytest.mark.parametrize(("nodes", "expected"), [(["broken", "lab"], "lab"), (["broken"], "broken")])
+def test_retry_prefers_another_node(queue, nodes, expected):
+    catalog = make_catalog(*nodes, loaded=["broken"])
+    dispatcher = Dispatcher(queue, MagicMock(), catalog, MagicMock(), MagicMock(), MagicMock(), MagicMock())
+    submit(queue, "ada", 1)
+    ((node, task),) = run_round(queue, catalog, dispatcher.shares)
+    assert node == "broken"
+    dispatcher.handle_message(node, TaskFinished(lease=task.lease, outcome=Outcome.FAILED))
+    finish(queue, node, task, Outcome.FAILED)
+    started = claim(queue, catalog, dispatcher.shares) + run_round(queue, catalog, dispatcher.shares)
+    assert [node for node, _ in started] == [expected]
+
+
+def test_repeated_failure_is_avoided_longer():
+    nodes, once = frozenset("ab"), EngineFailures().add("job", "a", 0, ["job"]).add("job", "a", 1, ["job"])
+    twice = once.add("job", "a", 40, ["job"])
+    assert [once.select("job", nodes, now) for now in (20, 40)] == [{"b"}, nodes]
+    assert [item.select("job", nodes, 100) for item in (twice, twice.remove("job", "a"))] == [{"b"}, nodes]
 
 
 @given(st.text(max_size=20), st.lists(st.tuples(st.integers(0, 20), st.integers(1, 5))))
