@@ -105,7 +105,7 @@ def _read_response(response: http.client.HTTPResponse, put: Callable[[bytes], No
         if response.status >= 300:
             try:
                 error = msgspec.json.decode(response.read(100_000), type=_ErrorBody).error
-            except msgspec.DecodeError:
+            except (msgspec.DecodeError, UnicodeError, RecursionError):
                 error = f"HTTP status {response.status}"
             raise EngineError(f"{error if isinstance(error, str) else error.message:.500}", response.status)
         remaining = MAX_RESPONSE_SIZE

@@ -112,8 +112,8 @@ class Ollama:
         weights = _WEIGHTS.search(description.modelfile)
         try:  # The driver closes the connection of an agent that reports a value out of range.
             details = msgspec.convert(msgspec.to_builtins(_get_details(description, model.size)), ModelDetails)
-        except (msgspec.ValidationError, ArithmeticError) as error:
-            raise EngineError(f"the model's metadata is invalid ({error})") from None
+        except (msgspec.ValidationError, ArithmeticError, ValueError) as error:
+            raise EngineError(f"the model's metadata is invalid ({error!s:.200})") from None
         return InstalledModel(details, weights[1] if weights else "")
 
     async def create(self, name: str, source: ModelSource, directory: Path) -> None:

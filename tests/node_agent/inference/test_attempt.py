@@ -13,7 +13,7 @@ from computemesh.node_agent.inference.attempt import ModelAttempt
 from computemesh.node_agent.inference.engines import connect_to_server
 from computemesh.node_agent.inference.http import EngineClient, EngineError
 from computemesh.node_agent.inference.manager import ModelManager
-from computemesh.node_agent.inference.ollama import Ollama
+from computemesh.node_agent.inference.ollama import ListedModel, Ollama
 from computemesh.policy.model import Policy, parse_fields
 from computemesh.protocol.batch import Outcome, StartTask
 
@@ -27,10 +27,10 @@ def run_attempt(directory, allowed, answer, owner_timeout=None, **options):
     return ModelAttempt(task, spec, models, MagicMock(timeout=owner_timeout)).run()
 
 
-def respond(response):
+def respond(response, status=200):
     """Return a client whose server sends `response` and then closes the connection."""
     client, server = socket.socketpair()
-    server.sendall(b"HTTP/1.1 200 OK\r\n\r\n" + response)
+    server.sendall(b"HTTP/1.1 %d OK\r\n\r\n" % status + response)
     server.shutdown(socket.SHUT_WR)
     return Ollama(EngineClient(lambda: client)), server
 
@@ -63,6 +63,20 @@ async def test_incomplete_answer_is_an_error(end):
     ollama, server = respond(b'{"message": {"content": "Par"}}\n' + end)
     with server, pytest.raises(EngineError):
         await ollama.answer("smol", ModelRequest(prompt="Hi"), {}, 1, lambda text: None)
+
+
+@pytest.mark.parametrize(
+    ("status", "body"),
+    [
+        (500, b'{"a": ' + b"[" * 90_000),
+        (200, b'{"tensors": [{"name": "a", "shape": [], "type": "%s"}]}' % (b"1" * 5000)),
+    ],
+    ids=["nested error", "long number"],
+)
+async def test_hostile_response_is_an_engine_error(status, body):
+    ollama, server = respond(body, status)
+    with server, pytest.raises(EngineError):
+        await ollama.describe(ListedModel("smol", "digest"))
 
 
 async def test_old_ollama_is_refused():
