@@ -38,6 +38,8 @@ logger = logging.getLogger(__name__)
 OLLAMA_PORT = 11434
 QUERY_TIMEOUT = 10.0
 """Seconds for a request that does not load a model."""
+START_TIMEOUT = 120.0
+"""Seconds for Ollama to start, which includes its search for GPUs."""
 MIN_RELOAD_INTERVAL = 30.0
 """Seconds between changes of the number of threads. Ollama reloads a model after each change."""
 
@@ -161,11 +163,14 @@ class ManagedEngine:
                 process.tree.user = user
                 self.update_slots()
                 if not self._listening:
-                    await process.wait_until_listening(OLLAMA_PORT)
                     try:
-                        await _connect(process).check_version()
-                    except EngineError as error:  # This is a fault of the node, and not of a request.
-                        raise EngineStartError(str(error)) from None
+                        async with asyncio.timeout(START_TIMEOUT):
+                            await process.wait_until_listening(OLLAMA_PORT)
+                            await _connect(process).check_version()
+                    except (EngineError, TimeoutError) as error:  # This is a fault of the node, and not of a request.
+                        process.kill()
+                        text = str(error) or f"Ollama did not respond within {START_TIMEOUT:g} s of its start"
+                        raise EngineStartError(text) from None
                     self._listening = True
             yield _connect(process)
         finally:

@@ -36,7 +36,7 @@ MAX_LOG_SIZE = 20_000
 
 
 class EngineStartError(ComputeMeshError):
-    """An engine has exited before it accepted a connection, or is too old."""
+    """An engine has exited before it accepted a connection, does not respond, or is too old."""
 
 
 def find_program(name: str) -> Path | None:
