@@ -245,6 +245,8 @@ class ExternalEngine:
         self._models: list[NodeModel] = []
         self._details: dict[str, ModelDetails] = {}
         self._loaded_by_mesh: set[str] = set()
+        self._requests: Counter[str] = Counter()
+        """The calls in progress, by the server's name for the model."""
         self._unloads: set[asyncio.Task[None]] = set()
 
     def list_models(self) -> list[NodeModel]:
@@ -253,6 +255,7 @@ class ExternalEngine:
 
     async def refresh(self) -> None:
         """Read the server's models."""
+        idle = self._loaded_by_mesh - self._requests.keys()
         try:
             async with asyncio.timeout(QUERY_TIMEOUT):
                 await self._ollama.check_version()
@@ -264,6 +267,8 @@ class ExternalEngine:
         except (EngineError, TimeoutError) as error:
             self.problem = f"cannot use its owner's Ollama server: {str(error) or 'it does not respond':.200}"
             return
+        # If such a model is loaded again, its owner may be using it.
+        self._loaded_by_mesh -= idle - self._requests.keys() - {model.name for model in loaded.values()}
         self._details = {
             item.digest: self._details[item.digest] for item in models.values() if item.digest in self._details
         }
@@ -290,7 +295,11 @@ class ExternalEngine:
         if name not in loaded:
             self._loaded_by_mesh.add(model.name)
         options = {"num_ctx": self._details[model.digest].limit_context(settings.context)}
-        return await self._ollama.answer(model.name, request, options, self._idle_timeout, on_text)
+        self._requests[model.name] += 1
+        try:
+            return await self._ollama.answer(model.name, request, options, self._idle_timeout, on_text)
+        finally:
+            self._requests -= Counter([model.name])
 
     def update_slots(self) -> None:
         """Do nothing. The owner's server is outside the agent's limits."""
