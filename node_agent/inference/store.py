@@ -59,6 +59,8 @@ class ModelStore:
         self.interruptions = 0
         """Counts the times that Ollama was stopped for the owner. An installation does not fail because of that."""
         self._failures: dict[str, _Failure] = {}
+        self._created: set[str] = set()
+        """The digests that Ollama may have stored, even if their installation did not finish."""
         self._current: tuple[str, asyncio.Task[None]] | None = None
         self._received = 0
         try:
@@ -91,7 +93,7 @@ class ModelStore:
         """Remove the unwanted models, and install one wanted model. Return whether there was one to install."""
         if self.wanted is None or not self._services.resources.enabled.is_set():
             return False
-        if self.installed.keys() - {entry.digest for entry in self.wanted}:
+        if {*self.installed, *self._created} - {entry.digest for entry in self.wanted}:
             await self._remove_unwanted(use)
         if (entry := next(filter(self._is_due, self.wanted), None)) is None or entry.source is None:
             if all(item.digest in self.installed for item in self.wanted):
@@ -131,6 +133,7 @@ class ModelStore:
             await self._services.resources.enabled.wait()
             interruptions, name = self.interruptions, get_ollama_name(entry.digest)
             async with use() as ollama:
+                self._created.add(entry.digest)
                 await ollama.create(name, source, self._downloads)
                 if (listed := next((item for item in await ollama.list_models() if item.name == name), None)) is None:
                     raise EngineError("Ollama did not create the model")
@@ -178,6 +181,7 @@ class ModelStore:
                     if model.name not in wanted:
                         await ollama.unload(model.name)
                         await ollama.delete(model.name)
+            self._created = {digest for digest in self._created if get_ollama_name(digest) in wanted}
             self.installed = {key: item for key, item in self.installed.items() if get_ollama_name(key) in wanted}
             self._save()
         except (ComputeMeshError, OSError) as error:

@@ -1,15 +1,18 @@
 """The agent's control of its engine and its models, with a stand-in for Ollama."""
 
 import asyncio
+from contextlib import nullcontext
 from unittest.mock import AsyncMock, MagicMock
 
 import pytest
 
-from computemesh.models.catalog import ModelDetails
+from computemesh.models.catalog import CatalogEntry, ModelDetails, ModelSource
 from computemesh.models.inference import ModelRequest, ModelSettings
 from computemesh.node_agent.inference import engines
+from computemesh.node_agent.inference.http import EngineError
 from computemesh.node_agent.inference.ollama import InstalledModel, ListedModel
 from computemesh.node_agent.inference.process import EngineStartError
+from computemesh.node_agent.inference.store import ModelStore, get_ollama_name
 
 
 async def test_engine_that_never_listens_is_killed(monkeypatch):
@@ -37,3 +40,13 @@ async def test_only_models_of_the_mesh_are_unloaded(monkeypatch, expired):
     await engine.refresh()
     await engine.close()
     assert ollama.unload.called is not expired
+
+
+async def test_unfinished_installation_is_removed(tmp_path):
+    store, ollama = ModelStore(MagicMock(**{"resources.enabled.wait": AsyncMock()}), tmp_path), AsyncMock()
+    ollama.list_models.return_value = [ListedModel(get_ollama_name("digest"), "")]
+    ollama.describe.side_effect = EngineError("the model's metadata is invalid")
+    for wanted in ([CatalogEntry("smol", ModelSource(()), "digest")], [], []):
+        store.configure(wanted)
+        await store.reconcile(lambda: nullcontext(ollama))
+    ollama.delete.assert_called_once_with(get_ollama_name("digest"))
