@@ -111,6 +111,7 @@ class CatalogService:
             return
         repository = Repository.parse(request.name, request.insecure)
         digest, source = await run_in_daemon_thread(repository.fetch_source)
+        _validate_source(source)
         if name in self._pulls:
             raise RequestRejectedError(f"The driver is already downloading {name}. See `mesh models list`.", 409)
         self._reserve(source)
