@@ -464,6 +464,13 @@ properties:
                 type: integer
                 minimum: 1
                 maximum: 256
+              response-timeout:
+                description: >-
+                  Time without a token after which an attempt fails. It includes loading the model and reading the
+                  prompt.
+                type: [string, number]
+                format: duration
+                exclusiveMinimum: 0
               idle-timeout:
                 description: Time without a request after which a model is unloaded.
                 type: [string, number]

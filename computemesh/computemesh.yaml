@@ -96,6 +96,7 @@ computemesh:
       server: ""
       programs: ""
       parallel: 4
+      response-timeout: 15 minutes
       idle-timeout: 5 minutes
     task-variables: []
     task-limits:

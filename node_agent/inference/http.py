@@ -12,6 +12,7 @@ from typing import BinaryIO, TypeVar
 
 import msgspec
 
+from computemesh import config
 from computemesh.exceptions import ComputeMeshError
 from computemesh.net.transfer import CHUNK_SIZE
 
@@ -45,10 +46,17 @@ class EngineClient:
         Returns a connected, blocking socket.
     host
         The value of the Host header. Ollama refuses names that are not its own.
+    limited
+        Whether ``computemesh.agent.models.response-timeout`` applies.
     """
 
-    def __init__(self, connect: Callable[[], socket.socket], host: str = "127.0.0.1") -> None:
+    def __init__(self, connect: Callable[[], socket.socket], host: str = "127.0.0.1", limited: bool = True) -> None:
         self._connect, self._host = connect, host
+        self._timeout = config.get_seconds("agent.models.response-timeout") if limited else None
+
+    def without_timeout(self) -> EngineClient:
+        """Return a client for requests whose duration depends on the size of a model."""
+        return EngineClient(self._connect, self._host, limited=False)
 
     async def call(self, method: str, path: str, body: object, response_type: type[T]) -> T:
         """Send `body` as JSON, unless it is None, and return the decoded response."""
@@ -64,6 +72,13 @@ class EngineClient:
         def put(item: bytes | EngineError) -> None:
             with suppress(RuntimeError):  # The event loop has closed.
                 loop.call_soon_threadsafe(lines.put_nowait, item)
+
+        async def get() -> bytes | EngineError:
+            try:
+                async with asyncio.timeout(self._timeout):
+                    return await lines.get()
+            except TimeoutError:
+                return EngineError(f"it sent nothing for {self._timeout:g} s")
 
         def run() -> None:
             try:
@@ -81,7 +96,7 @@ class EngineClient:
 
         threading.Thread(target=run, daemon=True).start()
         try:
-            while line := await lines.get():
+            while line := await get():
                 if isinstance(line, EngineError):
                     raise line
                 yield line

@@ -123,7 +123,7 @@ class Ollama:
         body = {**source.settings, "model": name, "stream": False}
         for key, files in (("files", source.files), ("adapters", source.adapters)):
             body[key] = {file.path: f"sha256:{file.sha256}" for file in files} or None
-        if error := (await self._client.call("POST", "/api/create", body, _Response)).error:
+        if error := (await self._client.without_timeout().call("POST", "/api/create", body, _Response)).error:
             raise EngineError(f"{error:.500}", 500)
 
     async def _upload(self, digest: str, path: Path) -> None:
@@ -132,7 +132,7 @@ class Ollama:
             await self._client.call("HEAD", url, None, object)
             return
         with path.open("rb") as file:
-            async with aclosing(self._client.stream("POST", url, file)) as lines:
+            async with aclosing(self._client.without_timeout().stream("POST", url, file)) as lines:
                 await anext(lines, None)
 
     async def delete(self, name: str) -> None:

@@ -4,6 +4,7 @@ import asyncio
 import socket
 from unittest.mock import AsyncMock, MagicMock
 
+import dask
 import pytest
 
 from computemesh.exceptions import ConfigurationError
@@ -77,6 +78,13 @@ async def test_hostile_response_is_an_engine_error(status, body):
     ollama, server = respond(body, status)
     with server, pytest.raises(EngineError):
         await ollama.describe(ListedModel("smol", "digest"))
+
+
+async def test_silent_engine_times_out():
+    client, server = socket.socketpair()
+    with server, dask.config.set({"computemesh.agent.models.response-timeout": "10 ms"}):
+        with pytest.raises(EngineError, match="sent nothing"):
+            await Ollama(EngineClient(lambda: client)).answer("smol", ModelRequest(prompt="Hi"), {}, 1, print)
 
 
 async def test_old_ollama_is_refused():
