@@ -82,9 +82,10 @@ async def test_hostile_response_is_an_engine_error(status, body):
 
 async def test_silent_engine_times_out():
     client, server = socket.socketpair()
-    with server, dask.config.set({"computemesh.agent.models.response-timeout": "10 ms"}):
-        with pytest.raises(EngineError, match="sent nothing"):
-            await Ollama(EngineClient(lambda: client)).answer("smol", ModelRequest(prompt="Hi"), {}, 1, print)
+    with dask.config.set({"computemesh.agent.models.response-timeout": "10 ms"}):
+        ollama = Ollama(EngineClient(lambda: client))
+    with server, pytest.raises(EngineError, match="sent nothing"):
+        await ollama.answer("smol", ModelRequest(prompt="Hi"), {}, 1, print)
 
 
 async def test_old_ollama_is_refused():
