@@ -42,13 +42,17 @@ class ModelCapacity:
             return True
         if not self.count_free(node) or node in self._draining or self._catalog.explain_exclusion(name, settings, info):
             return False
-        together = [*self._running[node], (name, settings)]
-        if (
-            rules.estimate_memory(self._catalog.get_support(node), together)
-            > rules.get_memory(info) - self._reserved[node]
-        ):
+        if not self._fits([*self._running[node], (name, settings)], info):
             self._draining.add(node)
         return node not in self._draining
+
+    def list_occupied(self, name: str, settings: ModelSettings, nodes: Iterable[NodeInfo]) -> set[str]:
+        """Return the `nodes` on which members leave too little memory for a model. Members do not finish."""
+        return {info.name for info in nodes if self._reserved[info.name] and not self._fits([(name, settings)], info)}
+
+    def _fits(self, models: Iterable[tuple[str, ModelSettings]], info: NodeInfo) -> bool:
+        needed = rules.estimate_memory(self._catalog.get_support(info.name), models)
+        return needed <= rules.get_memory(info) - self._reserved[info.name]
 
     def select_loaded(self, job: ActiveJob, nodes: Iterable[str]) -> frozenset[str]:
         """Return the `nodes` that have a job's model loaded, if they can start all of its pending tasks at once."""

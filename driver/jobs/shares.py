@@ -160,6 +160,7 @@ class JobShares:
                 if job.spec.model is None:
                     wanted.append((job.spec, pending + len(running[job.id]), usable))
                     continue
+                usable -= models.list_occupied(job.spec.command, job.spec.model, (node.info for node in offered))
                 eligible[job.id] = usable = failures.select(job.id, usable, now)
                 if now - self._first_seen[job.id] < LOADED_MODEL_WAIT and (loaded := models.select_loaded(job, usable)):
                     eligible[job.id] = usable = loaded

@@ -36,6 +36,7 @@ from computemesh.models.catalog import (
 from computemesh.models.credits import CreditSettings
 from computemesh.models.inference import Answer, ModelSettings, ModelUsage, parse_request
 from computemesh.models.node import BatchSupport, Node, NodeInfo
+from computemesh.models.requirements import Requirement
 from computemesh.protocol.batch import Outcome, TaskFinished, TaskText
 from tests.driver.jobs.helpers import make_report, open_queue
 
@@ -66,7 +67,7 @@ def make_catalog(*nodes, loaded=(), parallel=1):
 
 
 def make_info(name, **fields):
-    return NodeInfo(name, batch=BatchSupport(("model",)), ram=10 * GB, cores=8, **fields)
+    return NodeInfo(name, batch=BatchSupport(("model", "member")), ram=10 * GB, cores=8, **fields)
 
 
 def submit(queue, user, count, model="small", **settings):
@@ -216,6 +217,16 @@ def test_requests_spread_beyond_engine_limit(queue):
     submit(queue, "ada", 4)
     started = run_round(queue, catalog, shares) + run_round(queue, catalog, shares)
     assert sorted(node for node, _ in started) == ["desk", "desk", "lab", "lab"]
+
+
+def test_request_avoids_memory_of_member(queue):
+    catalog = make_catalog("desk", "lab")
+    with queue.transaction() as transaction:
+        for node, ram in (("desk", 8 * GB), ("lab", GB)):
+            spec = JobSpec(ExecutorKind.MEMBER, "large", requirement=Requirement(ram=ram, nodes=(node,)))
+            transaction.claim(transaction.submit("bob", JobRequest(spec, [TaskSpec(msgspec.Raw(b"{}"))]), [1]), node)
+    submit(queue, "ada", 1)
+    assert [node for node, _ in run_round(queue, catalog)] == ["lab"]
 
 
 @pytest.mark.parametrize("model", ["small", "large"])
