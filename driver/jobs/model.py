@@ -48,5 +48,5 @@ class Lease:
     cost: float
     started_at: float
     """Seconds since the epoch."""
-    plan: str = field(default="", compare=False)
-    """See `StartTask.plan`. Not stored, so such a lease counts as a slot after a restart of the driver."""
+    plan: str = ""
+    """See `StartTask.plan`."""

@@ -214,7 +214,8 @@ class Transaction:
             return None
         job = self.state.jobs[job_id]
         lease = Lease(secrets.token_hex(12), job_id, row.position, node, row.cost, time.time(), plan)
-        self._update_task(lease, state=TaskState.RUNNING, lease=lease.id, node=node, started_at=lease.started_at)
+        values = {"lease": lease.id, "node": node, "started_at": lease.started_at, "plan": plan}
+        self._update_task(lease, state=TaskState.RUNNING, **values)
         self.state.leases[lease.id] = lease
         counts = _move(job.counts, TaskState.PENDING, TaskState.RUNNING)
         self._save(replace(job, counts=counts, pending_cost=job.pending_cost - row.cost))
@@ -481,6 +482,6 @@ def _load_job(connection: sa.Connection, job_id: str) -> ActiveJob:
 
 
 def _load_leases(connection: sa.Connection, job_id: str) -> dict[str, Lease]:
-    columns = (_tasks.lease, _tasks.job, _tasks.position, _tasks.node, _tasks.cost, _tasks.started_at)
+    columns = (_tasks.lease, _tasks.job, _tasks.position, _tasks.node, _tasks.cost, _tasks.started_at, _tasks.plan)
     query = sa.select(*columns).where(_tasks.job == job_id, _tasks.state == TaskState.RUNNING)
     return {row.lease: Lease(*row) for row in connection.execute(query)}

@@ -134,6 +134,7 @@ job_tasks = Table(
     Column("inputs", Text, nullable=False),
     Column("result", Text, nullable=False, server_default=""),
     Column("outputs", Text, nullable=False, server_default=""),
+    Column("plan", Text, nullable=False, server_default=""),  # The ID of the plan whose group has the lease.
     Index("job_tasks_by_cost", "job", "state", "cost", "position"),
 )
 

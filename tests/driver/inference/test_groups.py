@@ -9,6 +9,8 @@ from computemesh.driver.catalog.catalog import Catalog
 from computemesh.driver.inference import groups
 from computemesh.driver.jobs import credits as ledger
 from computemesh.driver.jobs.claims import ClaimLimits, ClaimRound
+from computemesh.driver.jobs.queue import JobQueue
+from computemesh.driver.jobs.shares import JobShares
 from computemesh.exceptions import InvalidJobError, RequestRejectedError
 from computemesh.models.batch import ExecutorKind, JobRequest, JobSpec, TaskSpec, validate_request
 from computemesh.models.catalog import ModelSupport
@@ -92,16 +94,33 @@ def test_replacement_is_free(queue):
     assert get_credits(queue) == (4, 0, 6)
 
 
+def submit_requests(queue, user, count):
+    spec = JobSpec(ExecutorKind.MODEL, "big", model=ModelSettings(""))
+    request = JobRequest(spec, [TaskSpec(msgspec.Raw(b"{}"))] * count)
+    return run(queue, lambda transaction: transaction.submit(user, request, [1] * count, free=True))
+
+
+def serve(queue):
+    claim(queue, plan := start(queue))
+    return run(queue, groups.pay, plan, NODES)
+
+
 def test_request_needs_no_slot(queue):
     plan = start(queue, replace(PLAN, paid=True))
     claim(queue, plan)
-    spec = JobSpec(ExecutorKind.MODEL, "big", model=ModelSettings(""))
-    request = JobRequest(spec, [TaskSpec(msgspec.Raw(b"{}"))] * 2)
-    job = run(queue, lambda transaction: transaction.submit("ada", request, [1, 1]))
+    job = submit_requests(queue, "ada", 2)
     assert not claim(queue, plan, served=[job])
     plan = run(queue, groups.pay, plan, NODES)
     assert [(node, task.slots, task.plan) for node, task in claim(queue, plan, served=[job])] == [("desk", 0, plan.id)]
     assert not claim(queue, plan, served=[job])
+
+
+def test_request_needs_no_slot_after_restart(queue):
+    plan, job = serve(queue), submit_requests(queue, "bob", 2)
+    assert claim(queue, plan, served=[job])
+    restarted = JobQueue(queue.store, 10**9)
+    assert "bob" not in JobShares(restarted, Catalog(), lambda: None).count_slots()
+    assert not claim(restarted, plan, served=[job])
 
 
 def test_user_cannot_submit_member():

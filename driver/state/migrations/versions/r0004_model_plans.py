@@ -1,4 +1,4 @@
-"""Add the table of plans for models that run on several nodes."""
+"""Add the plans for models that run on several nodes."""
 
 from __future__ import annotations
 
@@ -18,3 +18,4 @@ def upgrade() -> None:
         Column("active", Boolean, nullable=False),
         Column("plan", Text, nullable=False),
     )
+    op.add_column("job_tasks", Column("plan", Text, nullable=False, server_default=""))
