@@ -56,10 +56,14 @@ def get_size(job: ActiveJob) -> Resources:
 
 
 def select_served(state: QueueState, limits: ClaimLimits) -> list[tuple[ActiveJob, Plan]]:
-    """Return the job whose task each idle group answers next. Waiting clients come first. Batch jobs take turns."""
+    """Return the job whose task each idle group answers next. Waiting clients come first. Users take turns."""
+
+    def get_turn(job: ActiveJob) -> float:
+        return state.turns.get((job.spec.command, job.user), 0.0)
+
     waiting = [job for key in limits.served if (job := state.jobs.get(key)) is not None and job.counts.pending]
     busy, selected = {lease.plan for lease in state.leases.values()} if waiting else set(), []
-    for job in sorted(waiting, key=lambda job: (not job.spec.interactive, job.counts.finished, job.number)):
+    for job in sorted(waiting, key=lambda job: (not job.spec.interactive, get_turn(job), job.number)):
         plan = limits.served[job.id]
         head, members = plan.members[0].node, [state.jobs.get(member.job) for member in plan.members]
         intact = plan.state is PlanState.SERVING and all(item and item.counts.running for item in members)

@@ -71,6 +71,8 @@ class QueueState:
     leases: dict[str, Lease] = field(default_factory=dict)
     sizes: Counter[str] = field(default_factory=Counter)
     """By user, the bytes of all stored payloads, results and logs."""
+    turns: dict[tuple[str, str], float] = field(default_factory=dict)
+    """By model and user, when a group last got a request, in seconds since the epoch. Not stored."""
 
     @cached_property
     def leases_by_node(self) -> Mapping[str, Sequence[Lease]]:
@@ -82,7 +84,7 @@ class QueueState:
 
     def copy(self) -> QueueState:
         """Return a copy that can be changed independently."""
-        return QueueState(dict(self.jobs), dict(self.leases), self.sizes.copy())
+        return QueueState(dict(self.jobs), dict(self.leases), self.sizes.copy(), dict(self.turns))
 
 
 class JobQueue:
@@ -217,6 +219,8 @@ class Transaction:
         values = {"lease": lease.id, "node": node, "started_at": lease.started_at, "plan": plan}
         self._update_task(lease, state=TaskState.RUNNING, **values)
         self.state.leases[lease.id] = lease
+        if plan:
+            self.state.turns[job.spec.command, job.user] = lease.started_at
         counts = _move(job.counts, TaskState.PENDING, TaskState.RUNNING)
         self._save(replace(job, counts=counts, pending_cost=job.pending_cost - row.cost))
         return StartTask(

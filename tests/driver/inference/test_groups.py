@@ -123,6 +123,19 @@ def test_request_needs_no_slot_after_restart(queue):
     assert not claim(restarted, plan, served=[job])
 
 
+def test_users_take_turns(queue):
+    plan, jobs = serve(queue), [submit_requests(queue, "ada", 9)]
+
+    def answer():
+        ((node, task),) = claim(queue, plan, served=jobs)
+        run(queue, lambda transaction: transaction.finish(node, make_report(task.lease, Outcome.INVALID), "olga"))
+        return task.user
+
+    assert [answer() for _ in range(3)] == ["ada"] * 3
+    jobs += [submit_requests(queue, "bob", 9) for _ in range(2)]
+    assert [answer() for _ in range(4)] == ["bob", "ada"] * 2
+
+
 def test_user_cannot_submit_member():
     with pytest.raises(InvalidJobError, match="Only the driver"):
         validate_request(JobRequest(JobSpec(ExecutorKind.MEMBER, "big"), [TaskSpec(msgspec.Raw(b"{}"))]))
