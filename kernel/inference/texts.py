@@ -59,8 +59,8 @@ class Texts:
 def read_texts(value: object, parameter: str) -> Texts:
     """Read a string or an ordered iterable of strings. Raise `InvalidJobError`, which names `parameter`, otherwise."""
     single, pandas = isinstance(value, str), sys.modules.get("pandas")
-    # Iterating over a table or a mapping would yield its keys.
-    is_table = hasattr(value, "columns") or getattr(value, "ndim", 1) != 1
+    # Iterating over a table or a mapping would yield its keys. A Series also has its labels as attributes.
+    is_table = hasattr(type(value), "columns") or getattr(value, "ndim", 1) != 1
     if not single and (is_table or not isinstance(value, Iterable) or isinstance(value, Mapping | Set | bytes)):
         raise InvalidJobError(
             f"{parameter} cannot be a {type(value).__name__} of this form. Pass a string, or a list, a "

@@ -59,6 +59,10 @@ def test_empty_input():
     assert mesh.embed("smol", []).shape == mesh.embed("smol", empty).shape == (0, 0)
 
 
+def test_series_with_label_columns():
+    assert read_texts(pd.Series({"rows": "a", "columns": "b"}), "texts").items == ["a", "b"]
+
+
 def test_alignment():
     texts = read_texts(pd.Series(["a", "b", "c"], index=[2, 2, 0], name="text"), "texts")
     expected = pd.Series(["x", None, "z"], index=[2, 2, 0], name="text")
