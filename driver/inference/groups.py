@@ -1,7 +1,8 @@
-"""Stores plans and the jobs of their members. All functions work inside the caller's transaction."""
+"""Stores plans and the jobs of their members. Changes take place inside the caller's transaction."""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -15,8 +16,10 @@ from computemesh.driver.state.schema import job_tasks, model_plans
 from computemesh.driver.state.store import upsert
 from computemesh.exceptions import RequestRejectedError
 from computemesh.models.batch import ExecutorKind, JobRequest, JobSpec, TaskSpec
+from computemesh.models.node import HarvestState, Health, Node
 from computemesh.models.plans import MemberTask, Plan, PlanState
 from computemesh.models.requirements import Requirement
+from computemesh.placement.filters import EligibilityLimits, unschedulable_reasons
 
 MAX_HISTORY = 100
 """The number of inactive plans that are kept."""
@@ -74,3 +77,14 @@ def read_errors(connection: sa.Connection, plan: Plan) -> str:
     nodes = {member.job: member.node for member in plan.members}
     query = sa.select(job_tasks.c.job, job_tasks.c.error).where(job_tasks.c.job.in_(nodes), job_tasks.c.error != "")
     return " ".join(f"{nodes[job]}: {error:.400}" for job, error in connection.execute(query)) or "A member has ended."
+
+
+def explain_departure(node: Node, limits: EligibilityLimits) -> str:
+    """Return why a node must leave its group, as a phrase that follows its name. Empty if it may stay.
+
+    A member never finishes, so it cannot wait like a task. A hot node stays, because it cools while requests wait.
+    Leases detect the nodes that are offline or suspended, whose state is unknown after a restart of the driver.
+    """
+    harvest = node.harvest if node.harvest is HarvestState.EVICTING else HarvestState.AVAILABLE
+    online = replace(node, health=Health.ALIVE, harvest=harvest)
+    return next(iter(unschedulable_reasons(online, replace(limits, max_temperature=math.inf))), "")

@@ -185,8 +185,8 @@ class PlanService:
         for member in plan.members:
             if member.node not in self._events.state.nodes:
                 return f"{member.node} was removed from the mesh."
-            if (node := self._nodes.get(member.node)).cordoned or node.draining:
-                return f"{member.node} was cordoned."
+            if departure := groups.explain_departure(node := self._nodes.get(member.node), self._nodes.limits):
+                return f"{member.node} {departure}."
             if prohibition := self._catalog.explain_prohibition(plan.model, node.info):
                 return f"{member.node} {prohibition}."
         details = self._catalog.get_details(plan.model, plan.digest)

@@ -67,8 +67,9 @@ def select_served(state: QueueState, limits: ClaimLimits) -> list[tuple[ActiveJo
         plan = limits.served[job.id]
         head, members = plan.members[0].node, [state.jobs.get(member.job) for member in plan.members]
         intact = plan.state is PlanState.SERVING and all(item and item.counts.running for item in members)
-        ready = head in limits.nodes and head in limits.offers and plan.id in limits.catalog.get_support(head).serving
-        if intact and ready and plan.id not in busy:
+        ready = head in limits.offers and plan.id in limits.catalog.get_support(head).serving
+        schedulable = all(member.node in limits.nodes for member in plan.members)
+        if intact and ready and schedulable and plan.id not in busy:
             busy.add(plan.id)
             selected.append((job, plan))
     return selected

@@ -222,6 +222,10 @@ class JobShares:
         if (plan := placement.find_plan(job.spec, job.user, nodes, self.catalog)) is not None:
             if plan.state is PlanState.WAITING:
                 return placement.describe_outage(plan)
+            members = {member.node for member in plan.members}
+            for node in nodes:
+                if node.name in members and (unavailable := unschedulable_reasons(node, limits)):
+                    return f"{node.name} serves a part of {plan.model}, and {unavailable[0]}."
             return "" if is_new else f"The group of {plan.model} is starting or is answering other requests."
         excluded = {name: f"failed ({item.reason:.200})" for name, item in self.exclusions.get(job.id, {}).items()}
         reasons = {

@@ -16,8 +16,9 @@ from computemesh.models.batch import ExecutorKind, JobRequest, JobSpec, TaskSpec
 from computemesh.models.catalog import ModelSupport
 from computemesh.models.credits import CreditSettings
 from computemesh.models.inference import ModelSettings
-from computemesh.models.node import BatchSupport, NodeInfo
+from computemesh.models.node import BatchSupport, HarvestState, Health, Node, NodeInfo, Sample
 from computemesh.models.plans import Member, MemberTask, Plan, PlanRequest, PlanState
+from computemesh.placement.filters import EligibilityLimits
 from computemesh.protocol.batch import Outcome
 from tests.driver.jobs.helpers import make_report, open_queue, submit
 
@@ -45,9 +46,9 @@ def start(queue, plan=PLAN):
     return run(queue, groups.submit, plan, MemberTask(plan.id, "", 64, plan.members, ()))
 
 
-def claim(queue, plan, offered=NODES, served=(), **max_slots):
+def claim(queue, plan, offered=NODES, served=(), schedulable=NODES, **max_slots):
     limits = ClaimLimits(
-        nodes={name: NodeInfo(name, ram=10**10, batch=BatchSupport(())) for name in NODES},
+        nodes={name: NodeInfo(name, ram=10**10, batch=BatchSupport(())) for name in schedulable},
         offers={name: {"ada": 1} for name in offered},
         grants={"ada": dict.fromkeys(NODES, (1, 10**9, 0))},
         max_slots=max_slots,
@@ -134,6 +135,26 @@ def test_users_take_turns(queue):
     assert [answer() for _ in range(3)] == ["ada"] * 3
     jobs += [submit_requests(queue, "bob", 9) for _ in range(2)]
     assert [answer() for _ in range(4)] == ["bob", "ada"] * 2
+
+
+def test_request_waits_for_unschedulable_member(queue):
+    plan, job = serve(queue), submit_requests(queue, "bob", 1)
+    assert not claim(queue, plan, served=[job], schedulable=["desk"])
+    assert claim(queue, plan, served=[job])
+
+
+@pytest.mark.parametrize(
+    ("fields", "reason"),
+    [
+        ({"sample": Sample(0, battery=10, charging=False)}, "runs on battery at 10 %, below 60 %"),
+        ({"harvest": HarvestState.EVICTING}, "is evicting its tasks"),
+        ({"cordoned": True}, "is cordoned"),
+        ({"sample": Sample(0, temperature=99)}, ""),
+        ({"health": Health.DEAD, "harvest": HarvestState.BLOCKED_BY_POLICY}, ""),  # The driver has just restarted.
+    ],
+)
+def test_member_departure(fields, reason):
+    assert groups.explain_departure(Node(NodeInfo("desk"), **fields), EligibilityLimits()) == reason
 
 
 def test_user_cannot_submit_member():
