@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from sqlalchemy import BigInteger, Boolean, Column, Double, Index, Integer, MetaData, String, Table, Text
 
-REVISION = "0003"
+REVISION = "0004"
 """The Alembic revision that these tables correspond to."""
 
 SERIAL = BigInteger().with_variant(Integer, "sqlite")
