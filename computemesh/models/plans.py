@@ -91,6 +91,8 @@ class Plan:
     """Whether this plan or one that it replaces has served. Only the first one is charged."""
     failures: int = 0
     """The number of directly preceding plans that ended before they served."""
+    private_problem: str = ""
+    """The user's quota or credit error. The API puts it in `problem` for that user and for administrators."""
 
 
 @dataclass(frozen=True, slots=True)

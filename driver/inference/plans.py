@@ -37,6 +37,7 @@ RETRY_DELAY = 2.0
 """Seconds between searches for a new plan. The delay doubles with each group that does not start."""
 MAX_FAILURES = 3
 """Groups that may fail to start before the driver gives up a model that has never been served."""
+ACCOUNT_PROBLEM = "The quota, credits or job limits of the plan's user do not allow a group."
 
 
 class PlanService:
@@ -138,7 +139,7 @@ class PlanService:
             advice = "Add nodes, or use a smaller model or context." if request.split else "Try --split."
             return replace(plan, problem=f"{error}{others} {advice}")
         if problem := self._explain_quota(user, members):
-            return replace(plan, problem=problem)
+            return replace(plan, problem=ACCOUNT_PROBLEM, private_problem=problem)
         return replace(plan, state=PlanState.PLANNED, members=members)
 
     def _explain_quota(self, user: str, members: tuple[Member, ...]) -> str:
@@ -210,28 +211,30 @@ class PlanService:
     async def _replace(self, old: Plan) -> None:
         if old.failures < MAX_FAILURES or (old.paid and old.problem):
             new = replace(await self._create(old.user, old.request), paid=old.paid, failures=old.failures)
-            problem = new.problem
+            problem, private = new.problem, new.private_problem
         else:
-            problem = f"{old.failures} groups in a row did not start."
+            problem, private = f"{old.failures} groups in a row did not start.", ""
         if not problem:
-            replaced = replace(old, state=PlanState.REPLACED, problem="")
+            replaced = replace(old, state=PlanState.REPLACED, problem="", private_problem="")
             try:
                 await self._commit(old.model, old, self._prepare_start(new, replaced))
             except ComputeMeshError as error:  # The user lacks credits, or has too many jobs.
-                problem = str(error)
+                problem, private = ACCOUNT_PROBLEM, str(error)
             else:
                 return
         if not old.paid:
-            await self._end(old, PlanState.FAILED, old.reason, problem)
+            await self._end(old, PlanState.FAILED, old.reason, problem, private)
             return
         if not old.problem or self._list_stranded(old.model):
-            await self._end(old, PlanState.WAITING, old.reason, problem)
+            await self._end(old, PlanState.WAITING, old.reason, problem, private)
         await asyncio.sleep(RETRY_DELAY * 2 ** min(old.failures, 7))
 
-    async def _end(self, plan: Plan, state: PlanState, reason: str, problem: str = "") -> Plan | None:
+    async def _end(
+        self, plan: Plan, state: PlanState, reason: str, problem: str = "", private: str = ""
+    ) -> Plan | None:
         """End a plan's group. Unless a new plan may follow at once, fail the requests that no other node can answer."""
         failures = plan.failures + (plan.state is PlanState.STARTING)
-        ended = replace(plan, state=state, reason=reason, problem=problem, failures=failures)
+        ended = replace(plan, state=state, reason=reason, problem=problem, private_problem=private, failures=failures)
         stranded = self._list_stranded(plan.model) if problem or not state.active else []
 
         def change(transaction: Transaction) -> list[Plan]:
