@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter, defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import dataclass
 
 from computemesh.driver.allocation.ledger import MAX_GROUPS
@@ -44,6 +44,8 @@ class JobShares:
         self._queue, self.catalog, self._on_round = queue, catalog, on_round
         self._first_seen: Mapping[str, float] = {}
         """By job, the monotonic time of its first round."""
+        self._offered = frozenset[str]()
+        """The nodes that took tasks in the last round."""
         # After a restart of the driver, running tasks keep their slots. The next round adds their memory and GPUs.
         self.grants: Mapping[str, Mapping[str, Resources]] = {
             user: {node: (slots, 0, 0) for node, slots in nodes.items()} for user, nodes in self.count_slots().items()
@@ -75,13 +77,27 @@ class JobShares:
 
     def find_served(self, nodes: Sequence[Node]) -> dict[str, Plan]:
         """Return the plan for each job that a group answers, now or after it has started. No other node gets it."""
-        jobs = (job for job in self._queue.state.jobs.values() if job.spec.command in self.catalog.plans)
-        plans = {job.id: placement.find_plan(job.spec, job.user, nodes, self.catalog) for job in jobs}
-        return {
-            job: plan
-            for job, plan in plans.items()
-            if plan is not None and not plan.problem and plan.members[0].node not in self.exclusions.get(job, ())
-        }
+        served, plans = {}, dict[Hashable, Plan | None]()
+        for job in self._queue.state.jobs.values():
+            if job.spec.command in self.catalog.plans:
+                excluded = frozenset(self.exclusions.get(job.id, ()))
+                if (key := (job.user, placement.get_placement_key(job.spec), excluded)) not in plans:
+                    plans[key] = self._select_plan(job, nodes, excluded)
+                if (plan := plans[key]) is not None:
+                    served[job.id] = plan
+        return served
+
+    def _select_plan(self, job: ActiveJob, nodes: Sequence[Node], excluded: frozenset[str]) -> Plan | None:
+        plan = placement.find_plan(job.spec, job.user, nodes, self.catalog)
+        if plan is None or plan.problem or plan.members[0].node in excluded:
+            return None
+        if job.user == plan.user:
+            return plan
+        # Any user can serve a model. That must neither block the others' requests nor draw them to a chosen node.
+        taken = excluded.union(member.node for member in plan.members if plan.state is PlanState.SERVING)
+        others = (node for node in nodes if node.name in self._offered and node.name not in taken)
+        needed = all(placement.explain_exclusion(job.spec, job.user, node, self.catalog) for node in others)
+        return plan if needed else None
 
     def exclude(self, job: str, node: str, reason: str) -> None:
         """Give a node no tasks of a job for `EXCLUSION_TIMEOUT` seconds."""
@@ -140,6 +156,7 @@ class JobShares:
             jobs[job.user].append(job)
         claims, eligible, busy = [], dict[str, frozenset[str]](), self.count_slots()
         tasks = Counter(lease.node for lease in state.leases.values() if not lease.plan)
+        self._offered = frozenset(slots)
         served = self.find_served(nodes)
         full = {
             node.name

@@ -36,6 +36,7 @@ from computemesh.models.catalog import (
 from computemesh.models.credits import CreditSettings
 from computemesh.models.inference import Answer, ModelSettings, ModelUsage, parse_request
 from computemesh.models.node import BatchSupport, Node, NodeInfo
+from computemesh.models.plans import Member, Plan, PlanRequest, PlanState
 from computemesh.models.requirements import Requirement
 from computemesh.protocol.batch import Outcome, TaskFinished, TaskText
 from tests.driver.jobs.helpers import make_report, open_queue
@@ -256,6 +257,24 @@ def test_retry_prefers_another_node(queue, nodes, expected):
     finish(queue, node, task, Outcome.FAILED)
     started = claim(queue, catalog, dispatcher.shares) + run_round(queue, catalog, dispatcher.shares)
     assert [node for node, _ in started] == [expected]
+
+
+@pytest.mark.parametrize(
+    ("user", "state", "nodes", "expected"),
+    [
+        ("ada", PlanState.SERVING, ["desk", "rogue"], ["desk"]),
+        ("ada", PlanState.STARTING, ["rogue"], ["rogue"]),
+        ("ada", PlanState.SERVING, ["rogue"], []),
+        ("bob", PlanState.SERVING, ["desk", "rogue"], []),
+    ],
+)
+def test_group_takes_other_users_jobs_only_if_needed(queue, user, state, nodes, expected):
+    catalog, members = make_catalog(*nodes), (Member("rogue", 0, 1, GB, GB),)
+    catalog.plans = {
+        "small": Plan("plan-1", "small", "bob", 0.0, state, PlanRequest("small"), "small", members=members)
+    }
+    submit(queue, user, 1)
+    assert [node for node, _ in run_round(queue, catalog)] == expected
 
 
 def test_repeated_failure_is_avoided_longer():
