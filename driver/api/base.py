@@ -105,12 +105,17 @@ class ApiHandler(JsonHandler):
             self.auth.check_change_rate(self.peer)
         self.reserve_memory()
 
+    @property
+    def client_name(self) -> str:
+        """The name under which the caller's memory is counted."""
+        return self.peer.name
+
     def reserve_memory(self, size: int = 0) -> None:
         """Charge the caller for this request until the handler returns. Reject it above `MAX_PENDING_SIZE`.
 
         `size` is the number of bytes of a body that has not arrived yet.
         """
-        name, sizes, size = self.peer.name, self._pending_sizes, size or REQUEST_SIZE + len(self.request.body)
+        name, sizes, size = self.client_name, self._pending_sizes, size or REQUEST_SIZE + len(self.request.body)
         if sizes[name] + size > MAX_PENDING_SIZE:
             raise RequestRejectedError(f"{name} has too many requests in progress. Try again in a minute.", 429)
         if (task := asyncio.current_task()) is not None:  # Tornado runs each handler in its own task.

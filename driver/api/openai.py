@@ -39,8 +39,13 @@ class OpenAiHandler(InferenceHandler):
         set_caller(Caller(self.key.user, self.remote_ip))
         # In the anonymous budget, a flood from many addresses would close the streams of the busiest user.
         if isinstance(stream := getattr(self.request.connection, "stream", None), ClientStream):
-            stream.assign(f"{self.key.user} (API keys)")
+            stream.assign(self.client_name)
         self.reserve_memory()
+
+    @property
+    def client_name(self) -> str:
+        """Keys have their own budget. Otherwise the holder of a key could block the request that revokes it."""
+        return f"{self.key.user} (API keys)"
 
     def write_error(self, status_code: int, **kwargs: Any) -> None:
         """Respond with an error object, and tell the client whether to retry."""

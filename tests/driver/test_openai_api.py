@@ -13,6 +13,7 @@ import pytest
 from click.testing import CliRunner
 from tornado.netutil import bind_sockets
 
+from computemesh.driver.api import base
 from computemesh.driver.api.server import ApiServer
 from computemesh.driver.app import ListenConfig, create_driver
 from computemesh.driver.auth.api_keys import MAX_KEYS_PER_USER
@@ -111,6 +112,16 @@ async def test_key_opens_only_openai_endpoints(api):
         status, text = await api.send(wrong)
         assert (status, json.loads(text)["error"]["code"]) == (401, "invalid_api_key")
     assert api.driver.events.last_sequence == before
+
+
+async def test_key_cannot_block_its_revocation(api, monkeypatch):
+    monkeypatch.setattr(base, "MAX_PENDING_SIZE", base.REQUEST_SIZE + 1000)
+    (key, secret), admin = api.create_key(), DriverClient(load_identity(api.home / "admin"))
+    with closing(await api.connect(secret, "/v1/chat/completions", CHAT)):
+        await api.started.wait()
+        assert (await api.send(secret))[0] == 429
+        await asyncio.to_thread(admin.delete, f"/v1/api-keys/{key.id}")
+        await api.closed.wait()
 
 
 @pytest.mark.e2e
