@@ -15,10 +15,13 @@ import msgspec
 from computemesh import config
 from computemesh.exceptions import ComputeMeshError
 from computemesh.net.transfer import CHUNK_SIZE
+from computemesh.protocol.codec import estimate_values
 
 T = TypeVar("T")
 
 MAX_RESPONSE_SIZE = 64 * 10**6
+MAX_RESPONSE_VALUES, LINE_VALUES = 3 * 10**6, 8
+"""The JSON values of a response, and those that each line counts for. Small values take much more memory than text."""
 
 
 class EngineError(ComputeMeshError):
@@ -123,8 +126,9 @@ def _read_response(response: http.client.HTTPResponse, put: Callable[[bytes], No
             except (msgspec.DecodeError, UnicodeError, RecursionError):
                 error = f"HTTP status {response.status}"
             raise EngineError(f"{error if isinstance(error, str) else error.message:.500}", response.status)
-        remaining = MAX_RESPONSE_SIZE
+        remaining, values = MAX_RESPONSE_SIZE, 0
         while line := response.readline(remaining):
-            if (remaining := remaining - len(line)) <= 0:
+            remaining, values = remaining - len(line), values + LINE_VALUES + estimate_values(line)
+            if remaining <= 0 or values > MAX_RESPONSE_VALUES:
                 raise EngineError("the response is too large")
             put(line)

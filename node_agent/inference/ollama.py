@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from contextlib import aclosing, suppress
 from pathlib import Path
+from typing import Annotated
 
 import msgspec
 
@@ -50,7 +51,7 @@ class _Listing(msgspec.Struct):
 class _Tensor(msgspec.Struct):
     name: str
     type: str
-    shape: list[int]
+    shape: Annotated[list[int], msgspec.Meta(max_length=8)]  # The product of a long list would block the agent.
 
 
 class _Description(msgspec.Struct):
