@@ -8,14 +8,16 @@ from __future__ import annotations
 import asyncio
 import logging
 import socket
+import ssl
 import statistics
 import time
+from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 
 from computemesh.exceptions import ComputeMeshError
-from computemesh.net.address import format_address, parse_address
+from computemesh.net.address import format_address, get_address_group, parse_address
 from computemesh.protocol.inference import PROBE_TIMEOUT
 from computemesh.security.allowlist import Allowlist, AllowlistUpdate
 from computemesh.security.certificates import Peer, Role, parse_peer
@@ -24,6 +26,8 @@ from computemesh.security.credentials import Identity
 logger = logging.getLogger(__name__)
 
 HANDSHAKE_TIMEOUT = 10.0
+MAX_HANDSHAKES, MAX_PEER_CONNECTIONS = 64, 64
+"""The unauthenticated connections of all clients, and the connections of one node. Each takes 256 kB."""
 CHUNK_SIZE = 1 << 18
 PING, PINGS, ACCEPT = "ping", 5, b"+"
 
@@ -62,31 +66,33 @@ class PeerNetwork:
         self.handlers: dict[tuple[str, str], Handler] = {}
         self._allowlist = Allowlist()
         self._open: dict[Stream, Peer] = {}
-        self._server: asyncio.Server | None = None
+        self._server: tuple[socket.socket, asyncio.Task[None]] | None = None
+        self._handshakes: dict[asyncio.Task[None], str] = {}
+        """The source address of each handshake in progress, oldest first."""
 
     @property
     def port(self) -> int:
         """The listening port, or 0."""
-        return 0 if self._server is None else int(self._server.sockets[0].getsockname()[1])
+        return 0 if self._server is None else int(self._server[0].getsockname()[1])
 
     async def listen(self) -> None:
         """Listen on an ephemeral port on all interfaces, unless this was done before."""
         if self._server is None:
             dual = socket.has_dualstack_ipv6()
             family = socket.AF_INET6 if dual else socket.AF_INET
-            self._server = await asyncio.start_server(
-                self._accept,
-                sock=socket.create_server(("", 0), family=family, dualstack_ipv6=dual),
-                ssl=self._get_identity().server_context((Role.NODE,)),
-                ssl_handshake_timeout=HANDSHAKE_TIMEOUT,
-                limit=CHUNK_SIZE,
-            )
+            context = self._get_identity().server_context((Role.NODE,))
+            listener = socket.create_server(("", 0), family=family, dualstack_ipv6=dual)
+            listener.setblocking(False)
+            self._server = listener, asyncio.create_task(self._serve(listener, context))
+            self._server[1].add_done_callback(lambda _: listener.close())
 
     def close(self) -> None:
         """Stop listening, and close all connections."""
         if self._server is not None:
-            self._server.close()
+            self._server[1].cancel()
         self._server = None
+        for handshake in self._handshakes:
+            handshake.cancel()
         for stream in self._open:
             stream.writer.transport.abort()
 
@@ -129,6 +135,32 @@ class PeerNetwork:
         await asyncio.gather(*(measure_one(*peer) for peer in peers.items()))
         return {node: min(seconds, PROBE_TIMEOUT) for node, seconds in results.items()}
 
+    async def _serve(self, listener: socket.socket, context: ssl.SSLContext) -> None:
+        """Accept connections. `asyncio.start_server` would not limit those that never authenticate."""
+        while True:
+            try:
+                connection, address = await asyncio.get_running_loop().sock_accept(listener)
+            except OSError as error:
+                logger.debug("Cannot accept a connection from another agent: %s", error)
+                await asyncio.sleep(0.1)
+                continue
+            if len(self._handshakes) >= MAX_HANDSHAKES:
+                [(busiest, _)] = Counter(self._handshakes.values()).most_common(1)
+                oldest = next(task for task, source in self._handshakes.items() if source == busiest)
+                del self._handshakes[oldest]
+                oldest.cancel()
+            handshake = asyncio.create_task(self._shake_hands(connection, context))
+            self._handshakes[handshake] = get_address_group(address[0])
+            handshake.add_done_callback(lambda task: self._handshakes.pop(task, None))
+            await asyncio.sleep(0)  # `sock_accept` does not yield during a flood.
+
+    async def _shake_hands(self, connection: socket.socket, context: ssl.SSLContext) -> None:
+        protocol = asyncio.StreamReaderProtocol(asyncio.StreamReader(CHUNK_SIZE), self._accept)
+        with suppress(OSError, ComputeMeshError):
+            await asyncio.get_running_loop().connect_accepted_socket(
+                lambda: protocol, connection, ssl=context, ssl_handshake_timeout=HANDSHAKE_TIMEOUT
+            )
+
     async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         stream = Stream(reader, writer)
         try:
@@ -148,6 +180,9 @@ class PeerNetwork:
         peer = parse_peer(tls.getpeercert(), tls.getpeercert(binary_form=True))
         if peer is None or not self._allowlist.may_connect(peer):
             raise ConnectionError("the certificate was revoked or is not on the driver's allowlist")
+        if sum(other.name == peer.name for other in self._open.values()) >= MAX_PEER_CONNECTIONS:
+            stream.writer.transport.abort()
+            raise ConnectionError(f"{peer.name} has too many connections")
         sock = stream.writer.get_extra_info("socket")
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         for name, value in (("NODELAY", 1), ("KEEPIDLE", 2), ("KEEPINTVL", 2), ("KEEPCNT", 4)):
