@@ -19,7 +19,8 @@ from computemesh.driver.api.server import ClientStream
 from computemesh.driver.catalog.catalog import Catalog
 from computemesh.driver.state.caller import Caller, set_caller
 from computemesh.exceptions import ComputeMeshError, InvalidJobError, RequestRejectedError
-from computemesh.models.inference import Answer, ModelRequest, normalize_name
+from computemesh.models.batch import MAX_RESULT_SIZE
+from computemesh.models.inference import MAX_INPUTS, Answer, ModelRequest, normalize_name
 from computemesh.security.certificates import Peer, Role
 
 EVENT_STREAM = "text/event-stream"
@@ -148,10 +149,12 @@ class EmbeddingsHandler(OpenAiHandler):
     async def post(self) -> None:
         """Return the embedding of each text, in the order of the texts."""
         embedding, requests = wire.parse_embedding(self.request.body)
+        # The vectors stay in memory until the client has read them, which it may never do.
+        self.reserve_memory(sum(len(request.texts) for request in requests) * MAX_RESULT_SIZE // MAX_INPUTS)
         answers = await self.wait_for_answers(embedding.model, requests)
         if [len(answer.embeddings) for answer in answers] != [len(request.texts) for request in requests]:
             raise RequestRejectedError("A node returned the wrong number of embeddings. Try again.", 503)
-        async with self.cancel_on_disconnect():
+        async with self.cancel_on_disconnect(), self.auth.api_keys.require_valid(self.key):
             for piece in wire.encode_embeddings(embedding, answers):
                 await self.send_part(JSON, piece)
 

@@ -124,6 +124,13 @@ async def test_key_cannot_block_its_revocation(api, monkeypatch):
         await api.closed.wait()
 
 
+async def test_embeddings_count_toward_memory_limit(api, monkeypatch):
+    monkeypatch.setattr(base, "MAX_PENDING_SIZE", 10**6)
+    api.parts.put_nowait(Answer(embeddings=((1.0,),) * 16, prompt_tokens=1, completion_tokens=0))
+    status, _ = await api.send(api.create_key()[1], "/v1/embeddings", {"model": MODEL, "input": ["Hi"] * 16})
+    assert status == 429
+
+
 @pytest.mark.e2e
 async def test_commands(api):
     async def run(user, *arguments):
