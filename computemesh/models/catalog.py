@@ -156,8 +156,8 @@ class ModelSupport:
     """Why the node cannot answer requests, as a phrase that follows its name."""
     parallel: Annotated[int, Meta(ge=1, le=MAX_PARALLEL)] = 1
     """The number of requests that the node runs at once."""
-    allowed: tuple[Label, ...] | None = None
-    """The owner's allowlist. None allows all models."""
+    allowed: frozenset[Label] | None = None
+    """The owner's allowlist. None allows all models. It is a set because a node chooses its size."""
     models: Annotated[tuple[NodeModel, ...], Meta(max_length=MAX_MODELS)] = ()
     peer_port: Annotated[int, Meta(ge=0, lt=2**16)] = 0
     """The port for the other members of a plan. 0 if the node cannot run llama.cpp."""

@@ -155,9 +155,8 @@ class ModelManager:
             return
         engine, allowed = self._engine, self._policy.models
         models = tuple(model for model in engine.list_models() if self.is_allowed(model.name))
-        names = None if allowed is None else tuple(sorted(allowed))
         split = self.groups.peers.port, self.groups.serving
-        support = ModelSupport(engine.kind, engine.problem, get_parallel(self._services), names, models, *split)
+        support = ModelSupport(engine.kind, engine.problem, get_parallel(self._services), allowed, models, *split)
         if support != self._reported and self._send(ModelReport(support=support)):
             self._reported = support
 

@@ -277,6 +277,10 @@ def test_group_takes_other_users_jobs_only_if_needed(queue, user, state, nodes, 
     assert [node for node, _ in run_round(queue, catalog)] == expected
 
 
+def test_reported_allowlist_needs_no_search():
+    assert msgspec.json.decode(b'{"allowed": ["a", "a"]}', type=ModelSupport).allowed == frozenset("a")
+
+
 def test_repeated_failure_is_avoided_longer():
     nodes, once = frozenset("ab"), EngineFailures().add("job", "a", 0, ["job"]).add("job", "a", 1, ["job"])
     twice = once.add("job", "a", 40, ["job"])
