@@ -219,8 +219,10 @@ class ChangeRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_
 class AllowRequest(ChangeRequest, frozen=True, kw_only=True):
     """The body of ``POST /v1/catalog/allow``."""
 
-    allow: bool = True
+    allow: bool | None = True
+    """None leaves the allowlist unchanged."""
     context: Context | None = None
+    """The new context length in tokens, which applies to all nodes."""
 
 
 class PullRequest(ChangeRequest, frozen=True, kw_only=True):

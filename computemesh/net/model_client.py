@@ -75,7 +75,7 @@ class ModelClient:
         self.driver.post("/v1/catalog/remove", to_builtins(request))
 
     def allow(self, request: AllowRequest) -> None:
-        """Allow or forbid requests to a model."""
+        """Allow or forbid requests to a model, or change its context length."""
         self.driver.post("/v1/catalog/allow", to_builtins(request))
 
     def list_plans(self) -> list[Plan]:

@@ -105,7 +105,7 @@ class AllowModelHandler(ApiHandler):
 
     @operation()
     async def post(self, *, body: AllowRequest) -> dict[str, str]:
-        """Allow or forbid requests to a model on the target."""
+        """Allow or forbid requests to a model on the target, or change its context length."""
         await self.catalog.allow(body)
         return {"name": body.name}
 

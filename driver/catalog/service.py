@@ -153,17 +153,19 @@ class CatalogService:
         self.prune()
 
     async def allow(self, request: AllowRequest) -> None:
-        """Allow or forbid requests to a model on the target."""
-        name = self._check_request(request, adds=request.allow)
+        """Allow or forbid requests to a model on the target, or change its context length."""
+        name = self._check_request(request, adds=request.allow is not False)
         async with self._lock:
             reported = any(support.find(name) for support in self.catalog.reports.values())
             if name not in self.catalog.entries and not reported:
                 raise RequestRejectedError(f"The mesh has no model {name}. Run `mesh models list`.", 404)
             entry = self.catalog.entries.get(name, CatalogEntry(name))
-            allowed = add_rule(entry.allowed, Rule(request.target, request.allow))
-            await self._save(name, replace(entry, allowed=allowed, context=request.context or entry.context))
-        kind, verb = ("model-allowed", "allowed") if request.allow else ("model-forbidden", "forbidden")
-        self._events.record(kind, f"The model {name} was {verb} on {request.target}", model=name)
+            if request.allow is not None:
+                entry = replace(entry, allowed=add_rule(entry.allowed, Rule(request.target, request.allow)))
+            await self._save(name, replace(entry, context=request.context or entry.context))
+        if request.allow is not None:
+            kind, verb = ("model-allowed", "allowed") if request.allow else ("model-forbidden", "forbidden")
+            self._events.record(kind, f"The model {name} was {verb} on {request.target}", model=name)
 
     def get_file(self, node: str, sha256: str) -> Path:
         """Return a file of a model that a node should install."""

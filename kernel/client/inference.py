@@ -125,7 +125,7 @@ def generate(
     if cut := [index for index, item in enumerate(answers) if item and is_cut_unexpectedly(item, template.max_tokens)]:
         warnings.warn(
             f"A token limit has cut off the answers of {job} at {texts.locate(cut)}. Shorten the prompts, raise "
-            f"max_tokens, or ask an administrator to run `mesh models allow {model} --context TOKENS`.",
+            f"max_tokens, or ask an administrator to run `mesh models set {model} --context TOKENS`.",
             stacklevel=2,
         )
     return results

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import stat
 import sys
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO
 
@@ -19,11 +20,12 @@ from computemesh.utils.cli_options import CommandT, with_json
 if TYPE_CHECKING:
     from computemesh.models.catalog import Target
 
-with_context = click.option(
+with_context = partial(
+    click.option,
     "--context",
     type=click.IntRange(64, 10**7),
     metavar="TOKENS",
-    help="The limit for a prompt and its answer together. Initially 4096.",
+    help="The limit for a prompt and its answer together, on all nodes. Initially 4096.",
 )
 with_replace = click.option(
     "--replace", is_flag=True, help="Replace the model with this name. A new version fails its unfinished jobs."
@@ -75,7 +77,7 @@ def list_models(model: str | None, pool: str, node: str, as_json: bool, home: Pa
 @models.command()
 @click.argument("model")
 @with_target
-@with_context
+@with_context()
 @with_replace
 @click.option("--insecure", is_flag=True, help="Connect to the registry with HTTP instead of HTTPS.")
 @with_no_wait
@@ -111,7 +113,7 @@ def pull(
 @click.argument("name")
 @click.argument("path", type=click.Path(exists=True, path_type=Path))
 @with_target
-@with_context
+@with_context()
 @click.option("--template", type=click.File("rb"), help="A file with a prompt template in Ollama's format.")
 @click.option("--system", default="", metavar="TEXT", help="The default system prompt.")
 @with_replace
@@ -176,15 +178,29 @@ def remove(model: str, pool: str, node: str, home: Path | None) -> None:
 @click.argument("model")
 @with_target
 @click.option("--revoke", is_flag=True, help="Forbid the model instead. Its files remain.")
-@with_context
 @with_home
-def allow(model: str, pool: str, node: str, revoke: bool, context: int | None, home: Path | None) -> None:
+def allow(model: str, pool: str, node: str, revoke: bool, home: Path | None) -> None:
     """Allow requests to MODEL. The policy of a node's owner can still exclude it."""
     from computemesh.models.catalog import AllowRequest
 
     target = _parse_target(pool, node)
-    connect(home, prefer_admin=True).allow(AllowRequest(name=model, target=target, allow=not revoke, context=context))
+    connect(home, prefer_admin=True).allow(AllowRequest(name=model, target=target, allow=not revoke))
     click.echo(f"{model} is {'forbidden' if revoke else 'allowed'} on {target}.")
+
+
+@models.command("set")
+@click.argument("model")
+@with_context(required=True)
+@with_home
+def set_context(model: str, context: int, home: Path | None) -> None:
+    """Change the context length of MODEL for new requests and plans."""
+    from computemesh.kernel.inference import terminal
+    from computemesh.models.catalog import AllowRequest, Target
+
+    client = connect(home, prefer_admin=True)
+    client.allow(AllowRequest(name=model, allow=None, context=context))
+    actual = terminal.select_model(client.list_models(), model, Target()).context
+    click.echo(f"{model} has a context of {actual:,} tokens{', which is its maximum' if actual < context else ''}.")
 
 
 @models.command()

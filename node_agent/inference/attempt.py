@@ -100,6 +100,6 @@ def translate_error(error: EngineError, model: str, context: int) -> TaskFailedE
     if "context" in str(error) and "exceed" in str(error):
         return InvalidRequestError(
             f"{CONTEXT_EXCEEDED} of {model}, which is at most {context:,} tokens. Shorten it, or "
-            f"ask an administrator to run `mesh models allow {model} --context TOKENS`."
+            f"ask an administrator to run `mesh models set {model} --context TOKENS`."
         )
     return InvalidRequestError(f"{model} cannot run the request: {error}. Change the request, or use another model.")

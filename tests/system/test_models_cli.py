@@ -180,6 +180,8 @@ def test_cut_answer_warns(admin: Shell, kernel: Kernel, engines: Engines) -> Non
     text = kernel.run(f"mesh.generate('short', {STORY.prompt!r}, temperature=0)").text
     assert "UserWarning: A token limit has cut off" in text
     admin("models", "allow", "short", "--revoke")
+    assert "8,192 tokens, which is its maximum" in admin("models", "set", "short", "--context", 100_000)[0]
+    assert "128 tokens." in admin("models", "set", "short", "--context", 128)[0]
     assert "not allowed" in kernel.execute("mesh.generate('short', 'Hi')").error
     admin("models", "remove", "short")
     assert "short" not in admin("models", "list")[0]
