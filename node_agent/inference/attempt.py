@@ -75,7 +75,7 @@ class ModelAttempt(Attempt):
         except InvalidJobError as error:
             raise InvalidRequestError(str(error)) from None
         except EngineError as error:
-            raise translate_error(error, name, self._settings.context) from None
+            raise translate_error(error, name, self._settings.context, self._models.get_max_context(name)) from None
 
     def _send_text(self, text: str) -> None:
         if self._settings.stream:
@@ -91,15 +91,20 @@ class MemberAttempt(ModelAttempt):
         raise TaskFailedError(await self._models.run_member(self._spec.command, task))
 
 
-def translate_error(error: EngineError, model: str, context: int) -> TaskFailedError:
-    """Return the error for the user, which also decides whether the task is retried. `context` is in tokens."""
+def translate_error(error: EngineError, model: str, context: int, max_context: int) -> TaskFailedError:
+    """Return the error for the user, which also decides whether the task is retried.
+
+    `context` is the configured length in tokens. `max_context` is the model's own limit, or 0 if that is unknown.
+    """
     if error.status not in (400, 413, 422, 501):
         return TaskFailedError(
             f"The engine failed while it ran {model}: {error}. It may have exceeded the node's memory limit. Try again."
         )
     if "context" in str(error) and "exceed" in str(error):
+        advice = f"ask an administrator to run `mesh models set {model} --context TOKENS`"
+        if 0 < max_context <= context:
+            context, advice = max_context, "use a model with a longer context"
         return InvalidRequestError(
-            f"{CONTEXT_EXCEEDED} of {model}, which is at most {context:,} tokens. Shorten it, or "
-            f"ask an administrator to run `mesh models set {model} --context TOKENS`."
+            f"{CONTEXT_EXCEEDED} of {model}, which is {context:,} tokens. Shorten it, or {advice}."
         )
     return InvalidRequestError(f"{model} cannot run the request: {error}. Change the request, or use another model.")

@@ -76,6 +76,11 @@ class ModelManager:
         """Return whether the owner allows a model."""
         return self._policy is not None and (self._policy.models is None or name in self._policy.models)
 
+    def get_max_context(self, name: str) -> int:
+        """Return the tokens of context that a model was trained for, or 0 if they are unknown."""
+        model = self._reported.find(name) if self._reported else None
+        return model.details.max_context if model and model.details else 0
+
     def notify(self) -> None:
         """Check soon for models to install and for changes to report."""
         self._refresh_due.set()

@@ -10,7 +10,7 @@ import pytest
 from computemesh.exceptions import ConfigurationError
 from computemesh.models.batch import ExecutorKind, JobSpec
 from computemesh.models.inference import ModelRequest, ModelSettings
-from computemesh.node_agent.inference.attempt import ModelAttempt
+from computemesh.node_agent.inference.attempt import ModelAttempt, translate_error
 from computemesh.node_agent.inference.engines import connect_to_server
 from computemesh.node_agent.inference.http import EngineClient, EngineError
 from computemesh.node_agent.inference.manager import ModelManager
@@ -47,6 +47,14 @@ async def test_owner_allowlist_denies_task(tmp_path, allowed):
 async def test_only_engine_faults_are_retried(tmp_path, status, outcome):
     report = await run_attempt(tmp_path, ["Smol:latest"], AsyncMock(side_effect=EngineError("no", status)))
     assert report.outcome is outcome
+
+
+@pytest.mark.parametrize(
+    ("max_context", "message"),
+    [(512, "512 tokens. Shorten it, or use"), (8192, "4,096 tokens. Shorten it, or ask"), (0, "4,096 tokens")],
+)
+def test_context_error_names_lower_limit(max_context, message):
+    assert message in str(translate_error(EngineError("exceeds the context", 400), "smol", 4096, max_context))
 
 
 @pytest.mark.parametrize(
