@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import inspect
 import warnings
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, overload
@@ -11,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Literal, overload
 import msgspec
 import numpy as np
 
-from computemesh.exceptions import DriverError, IncompleteAnswersError
+from computemesh.exceptions import DriverError, IncompleteAnswersError, InvalidJobError
 from computemesh.kernel.batch.handle import BatchJob
 from computemesh.kernel.batch.results import escape_text
 from computemesh.kernel.client.connection import get_open_mesh
@@ -21,7 +22,7 @@ from computemesh.kernel.inference.jobs import build_job, build_request, is_cut_u
 from computemesh.kernel.inference.texts import Texts, read_texts
 from computemesh.models.batch import TaskInfo, validate_request
 from computemesh.models.inference import MAX_INPUTS, ModelRequest
-from computemesh.models.requirements import parse_requirement
+from computemesh.models.requirements import REQUIREMENT_FIELDS, parse_requirement
 from computemesh.net.api_client import DriverClient
 from computemesh.net.job_client import JobClient
 from computemesh.security.credentials import find_identity
@@ -112,6 +113,7 @@ def generate(
     >>> mesh.generate("llama3.2", ["2 + 2 =", "3 + 3 ="], system="Reply with a number.")  # doctest: +SKIP
     ['4', '6']
     """
+    _check_arguments(generate, model, requirements)
     texts = read_texts(prompts, "prompts")
     sampling = {"max_tokens": max_tokens, "temperature": temperature, "top_p": top_p, "seed": seed}
     stops = [stop] if isinstance(stop, str) else stop
@@ -174,6 +176,7 @@ def embed(
     >>> mesh.embed("all-minilm", ["a cat", "a kitten"]).shape  # doctest: +SKIP
     (2, 384)
     """
+    _check_arguments(embed, model, requirements)
     inputs = read_texts(texts, "texts")
     starts = range(0, len(inputs.items), MAX_INPUTS)
     requests = [ModelRequest(input=tuple(inputs.items[start : start + MAX_INPUTS])) for start in starts]
@@ -188,6 +191,15 @@ def embed(
     if failed := [index for index, vector in enumerate(vectors) if vector is None]:
         raise _build_error(job, inputs, failed, tasks[failed[0] // MAX_INPUTS], results)
     return results
+
+
+def _check_arguments(function: Callable[..., object], model: object, requirements: Iterable[str]) -> None:
+    if not isinstance(model, str):
+        raise InvalidJobError(f"model cannot be a {type(model).__name__}. Pass the model's name as the first argument.")
+    if unknown := sorted(set(requirements).difference(REQUIREMENT_FIELDS)):
+        parameters = inspect.signature(function).parameters.values()
+        options = ", ".join(item.name for item in parameters if item.kind is item.KEYWORD_ONLY)
+        raise InvalidJobError(f"Unknown option {unknown[0]!r}. Use {options}, or a requirement such as pool.")
 
 
 def _run(

@@ -49,7 +49,10 @@ def _parse_target(pool: str, node: str) -> Target:
 
 @click.group()
 def models() -> None:
-    """List and manage the mesh's language models. Changes require an administrator."""
+    """List and manage the mesh's language models.
+
+    pull, import, remove, allow and set require an administrator.
+    """
 
 
 for _command in split_cli.commands:
@@ -236,7 +239,7 @@ def generate(model: str, prompt: str, pool: str, as_json: bool, home: Path | Non
     from computemesh.kernel.batch.results import escape_text
     from computemesh.kernel.inference.jobs import build_request, explain_cutoff
 
-    last = "\n"
+    last, model = "\n", _parse_model(model)
 
     def write(text: str) -> None:
         nonlocal last
@@ -256,6 +259,15 @@ def generate(model: str, prompt: str, pool: str, as_json: bool, home: Path | Non
         click.echo(msgspec.json.format(msgspec.json.encode(answer)).decode())
     if reason := explain_cutoff(answer, request.max_tokens):
         click.echo(f"The answer was cut off by {reason}.", err=True)
+
+
+def _parse_model(argument: str) -> str:
+    from computemesh.models.inference import normalize_name
+
+    try:
+        return normalize_name(argument)
+    except InvalidJobError as error:  # The usage line shows that the model precedes the prompt.
+        raise click.UsageError(str(error)) from None
 
 
 def _read_prompt(argument: str) -> str:

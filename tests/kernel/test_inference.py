@@ -52,6 +52,14 @@ def test_invalid_options(option):
         mesh.generate("smol", ["a"], **option)
 
 
+@pytest.mark.parametrize("function", [mesh.generate, mesh.embed])
+def test_argument_mistakes(function):
+    with pytest.raises(InvalidJobError, match="name as the first argument"):
+        function(["a"], "smol")
+    with pytest.raises(InvalidJobError, match=r"Unknown option 'retry'.* retries,"):
+        function("smol", ["a"], retry=1)
+
+
 def test_empty_input():
     empty = pd.Series([], name="text", dtype=object)
     assert mesh.generate("smol", iter(()), max_tokens=np.int64(3)) == []
@@ -107,6 +115,7 @@ def test_payload_defaults():
         ("submit --shell true --temperature 0", "--temperature needs --model"),
         ("models pull smol --pool a --node b", "either --pool or --node"),
         ("generate smol -", "prompt is empty"),
+        ("generate 'Why is the sky blue?'", "Invalid model name"),
     ],
 )
 def test_usage_errors(arguments, message):
