@@ -15,7 +15,7 @@ from computemesh.driver.jobs.model import ActiveJob
 from computemesh.driver.jobs.model_capacity import ModelCapacity
 from computemesh.driver.jobs.model_failures import EngineFailures
 from computemesh.driver.jobs.queue import JobQueue
-from computemesh.models.batch import JobSpec
+from computemesh.models.batch import ExecutorKind, JobSpec
 from computemesh.models.clusters import ClusterOptions
 from computemesh.models.node import Health, Node
 from computemesh.models.plans import Plan, PlanState
@@ -256,11 +256,17 @@ class JobShares:
         for other in self._queue.state.jobs.values():
             competes = not self.eligible.get(job.id, frozenset()).isdisjoint(self.eligible.get(other.id, ()))
             precedes = other.user == job.user and other.number < job.number and not job.spec.interactive
-            if precedes and other.counts.running and competes:
+            if precedes and other.counts.running and competes and other.spec.executor is not ExecutorKind.MEMBER:
                 return f"Your older job {other.id} runs first."
         if self.max_slots.get(job.user, job.spec.slots) < job.spec.slots:
             return "Your quota has too few free slots for a task. See `mesh quota` and `mesh clusters list`."
-        return "" if is_new else "The job is waiting for free slots."
+        if is_new:
+            return ""
+        usable = {name for name, reason in reasons.items() if not reason}
+        for plan in self.catalog.plans.values():
+            if plan.state is PlanState.SERVING and any(member.node in usable for member in plan.members):
+                return f"The job is waiting for free slots. {plan.model} holds some until `mesh models stop`."
+        return "The job is waiting for free slots."
 
 
 def _find_eligible(jobs: Sequence[ActiveJob], nodes: Sequence[Node], catalog: Catalog) -> dict[str, frozenset[str]]:

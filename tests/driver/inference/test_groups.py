@@ -157,6 +157,17 @@ def test_member_departure(fields, reason):
     assert groups.explain_departure(Node(NodeInfo("desk"), **fields), EligibilityLimits()) == reason
 
 
+def test_waiting_job_names_served_model(queue, monkeypatch):
+    monkeypatch.setattr("computemesh.driver.jobs.shares.unschedulable_reasons", lambda *_: [])
+    monkeypatch.setattr("computemesh.driver.jobs.placement.explain_exclusion", lambda *_: "")
+    claim(queue, plan := start(queue))
+    job = submit(queue, "ada", [1])
+    shares = JobShares(queue, Catalog(plans={"big": replace(plan, state=PlanState.SERVING)}), lambda: None)
+    shares.eligible = dict.fromkeys(queue.state.jobs, frozenset(NODES))
+    reason = shares.explain_waiting(queue.state.jobs[job], [Node(NodeInfo("desk"))], None)
+    assert "big holds some until `mesh models stop`" in reason
+
+
 def test_user_cannot_submit_member():
     with pytest.raises(InvalidJobError, match="Only the driver"):
         validate_request(JobRequest(JobSpec(ExecutorKind.MEMBER, "big"), [TaskSpec(msgspec.Raw(b"{}"))]))
