@@ -181,7 +181,7 @@ FIELDS = (
     PolicyField("batch-timeout", "run time after which a batch task is killed", "any", min, *_TIMEOUT),
     PolicyField("images", "container images that may run here", [], intersect_patterns, *_IMAGES),
     PolicyField("container-network", "let containers use the network on request", False, and_, *_BOOL),
-    PolicyField("models", "language models that may run here", ["llama3.2"], _intersect, *_MODELS),
+    PolicyField("models", "language models that may run here", "all", _intersect, *_MODELS),
     PolicyField("suspend-after", "duration of your input before tasks are suspended", "0 s", min, *_DURATION),
     PolicyField("resume-after", "time without input before suspended tasks resume", "30 s", max, *_DURATION),
     PolicyField("evict-after", "time before suspended tasks are evicted", "1 min", min, *_DURATION),

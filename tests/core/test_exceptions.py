@@ -36,6 +36,7 @@ def test_documented_hierarchy(text):
 def test_table_lists_every_leaf():
     rows = dict(re.findall(r"^\| `(\w+)` \| ([^|]*)\|", PAGE.read_text("utf-8"), flags=re.MULTILINE))
     leaves = {cls.__name__: cls for cls in CLASSES if not set(cls.__subclasses__()) & set(CLASSES)}
+    leaves["JobFailedError"] = exceptions.JobFailedError  # It has a subclass, but is also raised itself.
     assert set(rows) == set(leaves)
     for name, bases in rows.items():
         built_in = [base.__name__ for base in leaves[name].__bases__ if base.__module__ == "builtins"]
