@@ -280,6 +280,8 @@ class Dispatcher:
     def _get_limits(self) -> ClaimLimits:
         shares = self.shares
         granted = {node for nodes in shares.grants.values() for node in nodes}
+        # A member keeps answering for the grace period after it has lost its grant.
+        granted.update(member.node for plan in shares.catalog.plans.values() for member in plan.members)
         nodes = {
             node.name: node.info
             for node in self._nodes.cached

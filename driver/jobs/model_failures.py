@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Container, Mapping
 from dataclasses import dataclass, field
 
-FIRST_DELAY, REPEATED_DELAY = 30.0, 300.0
+FIRST_DELAY, REPEATED_DELAY = 30.0, 120.0
 """Seconds for which a job avoids a node after a failure, and after another one without a success in between."""
 
 
@@ -32,4 +32,8 @@ class EngineFailures:
 
     def select(self, job: str, nodes: frozenset[str], now: float) -> frozenset[str]:
         """Return the `nodes` without a recent failure, or all of them if each has one."""
-        return frozenset(node for node in nodes if self.deadlines.get((job, node), now) <= now) or nodes
+        return nodes - self.list_nodes(job, now) or nodes
+
+    def list_nodes(self, job: str, now: float) -> frozenset[str]:
+        """Return the nodes on which a job has failed recently."""
+        return frozenset(node for (other, node), deadline in self.deadlines.items() if other == job and now < deadline)

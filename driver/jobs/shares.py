@@ -46,6 +46,8 @@ class JobShares:
         """By job, the monotonic time of its first round."""
         self._offered = frozenset[str]()
         """The nodes that took tasks in the last round."""
+        self._models = ModelCapacity(catalog)
+        """The model tasks and members as of the last round."""
         # After a restart of the driver, running tasks keep their slots. The next round adds their memory and GPUs.
         self.grants: Mapping[str, Mapping[str, Resources]] = {
             user: {node: (slots, 0, 0) for node, slots in nodes.items()} for user, nodes in self.count_slots().items()
@@ -80,21 +82,27 @@ class JobShares:
         served, plans = {}, dict[Hashable, Plan | None]()
         for job in self._queue.state.jobs.values():
             if job.spec.command in self.catalog.plans:
-                excluded = frozenset(self.exclusions.get(job.id, ()))
-                if (key := (job.user, placement.get_placement_key(job.spec), excluded)) not in plans:
-                    plans[key] = self._select_plan(job, nodes, excluded)
+                avoided = (
+                    frozenset(self.exclusions.get(job.id, ())),
+                    self._failures.list_nodes(job.id, time.monotonic()),
+                )
+                if (key := (job.user, placement.get_placement_key(job.spec), avoided)) not in plans:
+                    plans[key] = self._select_plan(job, nodes)
                 if (plan := plans[key]) is not None:
                     served[job.id] = plan
         return served
 
-    def _select_plan(self, job: ActiveJob, nodes: Sequence[Node], excluded: frozenset[str]) -> Plan | None:
+    def _select_plan(self, job: ActiveJob, nodes: Sequence[Node]) -> Plan | None:
         plan = placement.find_plan(job.spec, job.user, nodes, self.catalog)
-        if plan is None or plan.problem or plan.members[0].node in excluded:
+        excluded = frozenset(self.exclusions.get(job.id, ()))
+        if plan is None or job.spec.model is None or plan.problem or plan.members[0].node in excluded:
             return None
         if job.user == plan.user:
             return plan
         # Any user can serve a model. That must neither block the others' requests nor draw them to a chosen node.
         taken = excluded.union(member.node for member in plan.members if plan.state is PlanState.SERVING)
+        taken |= self._failures.list_nodes(job.id, time.monotonic())
+        taken |= self._models.list_occupied(job.spec.command, job.spec.model, (node.info for node in nodes))
         others = (node for node in nodes if node.name in self._offered and node.name not in taken)
         needed = all(placement.explain_exclusion(job.spec, job.user, node, self.catalog) for node in others)
         return plan if needed else None
@@ -156,7 +164,7 @@ class JobShares:
             jobs[job.user].append(job)
         claims, eligible, busy = [], dict[str, frozenset[str]](), self.count_slots()
         tasks = Counter(lease.node for lease in state.leases.values() if not lease.plan)
-        self._offered = frozenset(slots)
+        self._offered, self._models = frozenset(slots), models
         served = self.find_served(nodes)
         full = {
             node.name
@@ -219,6 +227,8 @@ class JobShares:
         rejections = self.exclusions.get(job.id)
         if not rejections or job.counts.running or job.counts.succeeded > self._succeeded.get(job.id, 0):
             return ""
+        if self._select_plan(job, nodes) is not None:
+            return ""
         for node in nodes:
             untried = node.name not in rejections and not placement.explain_exclusion(
                 job.spec, job.user, node, self.catalog
@@ -236,7 +246,8 @@ class JobShares:
         """Return why a job with pending tasks has no running task. A new job may only wait for the allocator."""
         if not nodes:
             return "The mesh has no nodes. Add one with `mesh join`."
-        if (plan := placement.find_plan(job.spec, job.user, nodes, self.catalog)) is not None:
+        plan = placement.find_plan(job.spec, job.user, nodes, self.catalog)
+        if plan is not None and not self.eligible.get(job.id):
             if plan.state is PlanState.WAITING:
                 return placement.describe_outage(plan)
             members = {member.node for member in plan.members}

@@ -38,6 +38,7 @@ from computemesh.models.inference import Answer, ModelSettings, ModelUsage, pars
 from computemesh.models.node import BatchSupport, Node, NodeInfo
 from computemesh.models.plans import Member, Plan, PlanRequest, PlanState
 from computemesh.models.requirements import Requirement
+from computemesh.placement.filters import EligibilityLimits
 from computemesh.protocol.batch import Outcome, TaskFinished, TaskText
 from tests.driver.jobs.helpers import make_report, open_queue
 
@@ -275,6 +276,24 @@ def test_group_takes_other_users_jobs_only_if_needed(queue, user, state, nodes, 
     }
     submit(queue, user, 1)
     assert [node for node, _ in run_round(queue, catalog)] == expected
+
+
+@pytest.mark.parametrize("rejected", [True, False])
+def test_group_takes_over_from_broken_node(queue, rejected):
+    catalog, members = make_catalog("broken"), (Member("head", 0, 1, GB, GB),)
+    plan = Plan("plan-1", "small", "bob", 0.0, PlanState.SERVING, PlanRequest("small"), "small", members=members)
+    catalog.plans, shares = {"small": plan}, JobShares(queue, catalog, lambda: None)
+    job = submit(queue, "ada", 1)
+    (attempt,) = run_round(queue, catalog, shares)
+    finish(queue, *attempt, Outcome.REJECTED if rejected else Outcome.FAILED)
+    if rejected:
+        shares.exclude(job, "broken", "Ollama did not start")
+    else:
+        shares.record_attempt(job, "broken", failed=True)
+    catalog.reports = {**catalog.reports, "head": ModelSupport(EngineKind.MANAGED)}
+    nodes = [Node(make_info(name)) for name in catalog.reports]
+    assert not shares.explain_failure(queue.state.jobs[job], nodes, EligibilityLimits())
+    assert shares.find_served(nodes) == {job: plan}
 
 
 def test_reported_allowlist_needs_no_search():
