@@ -236,7 +236,7 @@ def test_without_ollama(mesh: MeshHarness, admin: Shell, run: Shell, engines: En
 
 def test_join_with_ollama_url(mesh: MeshHarness, admin: Shell) -> None:
     def is_reported() -> bool:
-        return "cannot reach its owner's Ollama server" in admin("models", "list", CHAT)[0]
+        return "cannot use its owner's Ollama server" in admin("models", "list", CHAT)[0]
 
     with reserved_port() as port:
         mesh.start_node("mac", "--ollama-url", f"http://127.0.0.1:{port}")
