@@ -18,7 +18,6 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
-import dask.config
 import psutil
 
 from computemesh import config
@@ -122,6 +121,12 @@ def select_ollama_server(url: str) -> str:
     return server
 
 
+def _configure_ollama_server(url: str) -> None:
+    import dask.config  # This fails if a configuration file is invalid, and `mesh leave` must work then.
+
+    dask.config.set({"computemesh.agent.models.server": url})
+
+
 def run_agent(options: JoinOptions, home: Path | None) -> None:
     """Run the agent in the foreground until it stops. After an upgrade, replace this process with the new version."""
     directory = home_directory(home)
@@ -205,7 +210,7 @@ def _run(cli_options: JoinOptions, directory: Path) -> Path | None:
     lower_priority = lowers_priority()
     options = merge_saved_options(cli_options, directory / OPTIONS_FILE)
     resources = parse_resources(options)
-    dask.config.set({"computemesh.agent.models.server": select_ollama_server(options.ollama_url)})
+    _configure_ollama_server(select_ollama_server(options.ollama_url))
     share, memory = resources.share, resources.memory
     configure_agent_logging(directory / "logs", on_stderr=options.plain_logs)
     identity = load_or_enroll(options, directory / "node")
