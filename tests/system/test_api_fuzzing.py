@@ -6,6 +6,8 @@ Set ``FUZZ_EXAMPLES`` to send that many random examples to each operation, inste
 from __future__ import annotations
 
 import os
+import ssl
+from contextlib import suppress
 
 import hypothesis
 import pytest
@@ -14,6 +16,7 @@ import schemathesis
 from hypothesis import strategies
 from schemathesis import GenerationMode
 from schemathesis.specs.openapi.checks import response_schema_conformance
+from urllib3.connection import HTTPSConnection
 
 from computemesh.net.api_client import enroll
 from computemesh.security.credentials import load_identity
@@ -36,6 +39,18 @@ def mesh(tmp_path_factory):
         mesh.start_node("desk", DASK_COMPUTEMESH__ENVIRONMENTS__INDEX_URL=mesh.shared.as_uri())
         mesh.wait_for_nodes("desk")
         yield mesh
+
+
+@pytest.fixture(autouse=True)
+def read_early_responses(monkeypatch):
+    """The driver refuses an upload before its body arrives. urllib3 reads such a response only without TLS."""
+    send = HTTPSConnection.request
+
+    def request(*args, **kwargs):
+        with suppress(ssl.SSLEOFError):
+            send(*args, **kwargs)
+
+    monkeypatch.setattr(HTTPSConnection, "request", request)
 
 
 def open_session(mesh: MeshHarness, role: str) -> requests.Session:
