@@ -146,3 +146,5 @@ class ClusterInfo:
     clients: int = 0
     waiting_reason: str = ""
     """Why the cluster has fewer slots than it needs, and which users are ahead of it. Empty if it is not waiting."""
+    scheduler: str = ""
+    """The scheduler's address in a mesh with a shared state store, where it can move to another driver. Else empty."""

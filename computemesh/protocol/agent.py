@@ -184,6 +184,15 @@ class Welcome(Message, frozen=True, kw_only=True, tag="welcome"):
     """The unparsed sections of the administrator's sharing policy."""
 
 
+class DriversUpdate(Message, frozen=True, kw_only=True, tag="drivers-update"):
+    """The drivers of a mesh with a shared state store. It follows `Welcome`, and is sent again after each change."""
+
+    addresses: tuple[str, ...]
+    """The ``host:port`` of all drivers, including the sender."""
+    lease_expired: bool = False
+    """Whether the sender could not renew its leadership. Another driver may be the leader by now."""
+
+
 class HeartbeatAck(Message, frozen=True, kw_only=True, tag="heartbeat-ack"):
     """The response to `Heartbeat`. The agent uses it to measure the round-trip time."""
 
@@ -346,6 +355,7 @@ MigrationCommand = PrepareMigration | StartMigration | MigrationResolved | TakeS
 ProcessCommand = WatchProcesses | ThrottleTask | OwnerCommand
 DriverToAgent = (
     Welcome
+    | DriversUpdate
     | HeartbeatAck
     | AllowlistUpdate
     | ConfigureAllocation

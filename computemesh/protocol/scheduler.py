@@ -91,6 +91,10 @@ class ConfigureScheduler(Message, frozen=True, kw_only=True, tag="configure-sche
     """See `computemesh.security.peer_verification.PeerVerifier.revoke`."""
     environment: str = ""
     """Digest of the scheduler's environment. A new value means that packages were added."""
+    previous_starts: int = 0
+    """How many schedulers of this cluster have started before. Only the value in a scheduler's first message counts."""
+    nodes: tuple[str, ...] = ()
+    """The nodes with an allocation. Their workers may hold the results and running tasks of a previous scheduler."""
 
 
 class AllocationNotice(Message, frozen=True, kw_only=True, tag="allocation-notice"):

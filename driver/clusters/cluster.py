@@ -320,6 +320,8 @@ class Cluster:
                 credentials=self.issue_credentials(Role.SCHEDULER, self.id),
                 revoked_nodes=self.record.revoked_nodes,
                 environment=self.record.environment.digest,
+                previous_starts=self.scheduler_starts,
+                nodes=tuple(self.allocations),
             )
         )
 

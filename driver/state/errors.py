@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from computemesh.exceptions import ConfigurationError, DriverError
+from computemesh.exceptions import ConfigurationError, DriverError, RequestRejectedError
 
 
 class IncompatibleSchemaError(ConfigurationError):
@@ -17,6 +17,13 @@ class UnusableJournalError(ConfigurationError):
 
 class NotLeaderError(DriverError):
     """A write was refused, because the writer does not hold the current term."""
+
+
+class StoreUnavailableError(RequestRejectedError):
+    """The database is unreachable or has no free space. The API responds with status 503."""
+
+    def __init__(self, message: str) -> None:
+        super().__init__(message, 503)
 
 
 def unusable_journal_error(path: Path, reason: object) -> UnusableJournalError:
