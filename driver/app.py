@@ -14,7 +14,7 @@ import signal
 import socket
 import tempfile
 from collections.abc import Callable, Iterator
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 
 from tornado.netutil import bind_sockets
@@ -58,6 +58,12 @@ class ListenConfig:
     name: str = ""
     """Host name or address advertised to nodes and users. Detected if empty."""
     dashboard: DashboardEndpoint | None = None
+    state: str = field(default="", repr=False)
+    """URL of the PostgreSQL database that several drivers share. Empty means SQLite in the home directory."""
+    election: str = field(default="", repr=False)
+    """URL of etcd. Empty means a lease in PostgreSQL."""
+    storage: str = field(default="", repr=False)
+    """fsspec URL of the files that several drivers share. Empty means the home directory."""
 
 
 def load_listen_config(home: Path) -> ListenConfig | None:
@@ -69,8 +75,9 @@ def load_listen_config(home: Path) -> ListenConfig | None:
             dashboard = DashboardEndpoint(
                 Path(dashboard["certificate"]), Path(dashboard["key"]), int(dashboard["port"])
             )
+        urls = (str(data.get(key, "")) for key in ("state", "election", "storage"))
         return ListenConfig(
-            home, str(data["host"]), int(data["port"]), int(data["scheduler_port"]), str(data["name"]), dashboard
+            home, str(data["host"]), int(data["port"]), int(data["scheduler_port"]), str(data["name"]), dashboard, *urls
         )
     except FileNotFoundError:
         return None
