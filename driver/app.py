@@ -32,6 +32,7 @@ from computemesh.driver.dashboard.endpoint import DashboardEndpoint
 from computemesh.driver.nodes.announcement import announce
 from computemesh.driver.routes import create_api_application, create_dashboard_application
 from computemesh.driver.state.recovery import open_journal
+from computemesh.driver.state.storage import get_local_path
 from computemesh.exceptions import ConfigurationError, DriverError
 from computemesh.net.address import format_address, parse_networks
 from computemesh.net.discovery import local_tailscale_address, local_tailscale_name, tailscale_status
@@ -115,9 +116,9 @@ def lock_home(home: Path) -> Iterator[None]:
 def create_driver(listen: ListenConfig, now: datetime.datetime) -> Driver:
     """Create a driver without starting it. The first call for a home creates the journal, CA and identities."""
     home, directory = listen.home, listen.home / "driver"
-    sandbox = choose_sandbox(  # a layer is a kind of sandbox, such as bubblewrap
-        configured_layer("driver.sandbox"), home, [listen.dashboard.key] if listen.dashboard else []
-    )
+    hidden = [listen.dashboard.key if listen.dashboard else None, get_local_path(listen.storage)]
+    # A layer is a kind of sandbox, such as bubblewrap.
+    sandbox = choose_sandbox(configured_layer("driver.sandbox"), home, filter(None, hidden))
     journal = open_journal(home)
     host = listen.name or _detect_address(listen.host)
     address = format_address(host, listen.port)
@@ -143,7 +144,7 @@ def create_driver(listen: ListenConfig, now: datetime.datetime) -> Driver:
     schedulers = SchedulerConfig(
         host, listen.scheduler_port, _ensure_socket_directory(directory), sandboxes, _get_scheduler_logger(home)
     )
-    return Driver(directory, journal, auth, schedulers)
+    return Driver(directory, journal, auth, schedulers, listen.storage)
 
 
 async def serve(listen: ListenConfig, ready: Callable[[Driver], None], stop: asyncio.Event) -> None:

@@ -42,6 +42,7 @@ from computemesh.driver.nodes.service import HEALTH_CHECK_INTERVAL, NodeService
 from computemesh.driver.nodes.wake_on_lan import Demand, WakeOnLan, parse_demand
 from computemesh.driver.state.event_log import EventLog
 from computemesh.driver.state.journal import Journal
+from computemesh.driver.state.storage import Storage
 from computemesh.environments.builder import EnvironmentBuilder, default_directory
 from computemesh.net.api_client import local_versions
 from computemesh.security.credentials import load_identity
@@ -64,9 +65,14 @@ class SchedulerConfig:
 
 
 class Driver:
-    """The services of one control plane, with their files in `directory`. `routes` exposes them over HTTPS."""
+    """The services of one control plane, with their files in `directory`. `routes` exposes them over HTTPS.
 
-    def __init__(self, directory: Path, journal: Journal, auth: AuthConfig, schedulers: SchedulerConfig) -> None:
+    `storage` is the URL of the uploaded files, which `open_storage` has checked. Empty means `directory`.
+    """
+
+    def __init__(
+        self, directory: Path, journal: Journal, auth: AuthConfig, schedulers: SchedulerConfig, storage: str = ""
+    ) -> None:
         self.versions = local_versions()
         self.events = events = EventLog(journal)
         self.auth = AuthService(auth, events)
@@ -80,9 +86,10 @@ class Driver:
         connections = ConnectedAgents()
         self.nodes = nodes = NodeService(events)
         self.processes = ProcessService(connections.send)
-        self.policy = AdminPolicy(directory / "policy.toml", events.record)
+        self.policy = AdminPolicy(directory / "policy.toml", events)
         self._queue = JobQueue(journal.store, config.get_bytes("jobs.record-limit"))
-        self.wheels = WheelStore(directory / "wheels", self._list_used_wheels)
+        self.storage = Storage(directory, storage)
+        self.wheels = WheelStore(self.storage, journal.store, self._list_used_wheels)
         self.environments = NamedEnvironments(events, self.wheels)
         self.libraries = LibraryService(events, nodes, connections.send)
         context = ClusterContext(
@@ -99,9 +106,9 @@ class Driver:
             get_libraries=self.libraries.get_importable,
         )
         self.clusters = ClusterService(context, self.wheels)
-        files = JobFileStore(directory / "job-files", self._list_used_files)
+        files = JobFileStore(self.storage, journal.store, self._list_used_files)
         send, reallocate = connections.send, context.changed.set
-        self.models = CatalogService(journal.store, directory / "models", nodes, events, send, reallocate)
+        self.models = CatalogService(journal.store, self.storage, nodes, events, send, reallocate)
         dispatcher = Dispatcher(self._queue, files, self.models.catalog, nodes, events, send, reallocate)
         self.jobs = JobService(dispatcher, files, self.wheels, nodes, events)
         self.inference = InferenceService(self.jobs, self.models.catalog, nodes)
@@ -159,6 +166,7 @@ class Driver:
             _repeat(REVOCATION_CHECK_INTERVAL, self.auth.api_keys.end_invalid_requests),
             _repeat(MAINTENANCE_INTERVAL, self.auth.api_keys.save_uses),
             _repeat(MAINTENANCE_INTERVAL, self.jobs.prune, self.models.prune),
+            _repeat(MAINTENANCE_INTERVAL, self.wheels.collect, self.jobs.files.collect, self.models.files.collect),
             _repeat(HEALTH_CHECK_INTERVAL, self._flush_usage),
             _repeat(HEALTH_CHECK_INTERVAL, self.policy.reload, self.events.snapshot_if_due),
             _repeat(MAINTENANCE_INTERVAL, self._prune_usage, self.events.compact, self.auth.renew_local_identities),

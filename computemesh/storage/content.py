@@ -1,4 +1,4 @@
-"""A content-addressed store. It holds wheels, the files of batch jobs and the staged files of workspaces."""
+"""A content-addressed store. It holds the staged files of workspaces."""
 
 from __future__ import annotations
 

@@ -188,7 +188,7 @@ class JobFileHandler(FileHandler):
         )
         if not await self.jobs.read(partial(queries.has_file, job=found.id, sha256=sha256)):
             raise RequestRejectedError(f"{found.id} has no file with the digest {sha256:.64}.", 404)
-        await send_file(self, self.store.get_path(found.user, sha256))
+        await send_file(self, self.store, found.user, sha256)
 
     @operation(consumes=BINARY, status=201)
     async def put(self, job: str, sha256: str) -> dict[str, str]:

@@ -126,7 +126,8 @@ class ModelFileHandler(FileHandler):
     @operation(produces=(BINARY,))
     async def get(self, sha256: str) -> None:
         """Send a file to a node that installs its model."""
-        await send_file(self, self.catalog.get_file(self.peer.name, sha256))
+        self.catalog.check_download(self.peer.name, sha256)
+        await send_file(self, self.store, FILE_OWNER, sha256)
 
     @operation(consumes=BINARY, status=201)
     async def put(self, sha256: str) -> dict[str, str]:

@@ -2,19 +2,16 @@
 
 from __future__ import annotations
 
-import asyncio
-import os
-from pathlib import Path
+from collections.abc import Awaitable
+from contextlib import closing
 
 from tornado import http1connection, iostream, web
 
 from computemesh.driver.api.base import ApiHandler
 from computemesh.driver.api.operations import BINARY, operation
 from computemesh.driver.api.server import ClientStream
-from computemesh.driver.state.file_store import UserFileStore
+from computemesh.driver.state.file_store import Upload, UserFileStore
 from computemesh.exceptions import RequestRejectedError
-from computemesh.net.transfer import CHUNK_SIZE
-from computemesh.storage.content import Upload
 
 UPLOAD_TIMEOUT = 6 * 3600.0  # seconds
 
@@ -35,8 +32,9 @@ class LargeBodyHandler(ApiHandler):
         if isinstance(self.request.connection, http1connection.HTTP1Connection):
             self.request.connection.set_max_body_size(size)
 
-    def data_received(self, chunk: bytes) -> None:
+    def data_received(self, chunk: bytes) -> Awaitable[None] | None:
         """Discard the body."""
+        return None
 
 
 class FileHandler(LargeBodyHandler):
@@ -45,7 +43,7 @@ class FileHandler(LargeBodyHandler):
     SUPPORTED_METHODS: tuple[str, ...] = ("PUT",)
     store: UserFileStore
     _upload: Upload | None = None
-    _error: OSError | None = None
+    _error: RequestRejectedError | None = None
 
     def get_uploader(self) -> str:
         """Return the user who will own the file."""
@@ -60,31 +58,26 @@ class FileHandler(LargeBodyHandler):
             if isinstance(self.request.connection, http1connection.HTTP1Connection):
                 self.request.connection.set_body_timeout(UPLOAD_TIMEOUT)
 
-    def data_received(self, chunk: bytes) -> None:
+    async def data_received(self, chunk: bytes) -> None:
         """Write a part of the file. After an error the rest is discarded, so that the caller gets the response."""
         if isinstance(stream := getattr(self.request.connection, "stream", None), ClientStream):
             stream.release_received()
         if self._upload is not None and self._error is None:
             try:
-                self._upload.write(chunk)
-            except OSError as error:
+                await self._upload.append(chunk)
+            except RequestRejectedError as error:
                 self._error = error
 
     async def commit(self) -> None:
         """Verify the file, and store it durably."""
-        upload, self._upload = self._upload, None  # A closing connection must not close the file during the sync.
-        try:
-            if upload is None or self._error is not None:
-                raise self._error or OSError("the upload was interrupted")
-            await asyncio.to_thread(upload.sync)
+        upload, self._upload = self._upload, None  # A closing connection must not close the file during the commit.
+        if upload is None:
+            raise RequestRejectedError("The upload was interrupted. Try again.")
+        with closing(upload):
+            if self._error is not None:
+                raise self._error
             self.auth.authenticate(self.peer)  # The caller may have been revoked during the upload.
-            self.store.commit(upload)
-        except OSError as error:
-            text = f"The driver cannot store the {self.store.noun}: {error}. Tell an administrator."
-            raise RequestRejectedError(text, 507) from None
-        finally:
-            if upload is not None:
-                upload.close()
+            await self.store.commit(upload)
 
     def on_finish(self) -> None:
         """Discard an incomplete upload."""
@@ -108,14 +101,19 @@ class UploadHandler(FileHandler):
         return {"sha256": sha256}
 
 
-async def send_file(handler: ApiHandler, path: Path) -> None:
-    """Write a file to the response, without holding it in memory."""
+async def send_file(handler: ApiHandler, store: UserFileStore, user: str, sha256: str) -> None:
+    """Write a file to the response, without holding it in memory. A later error closes the connection."""
     handler.set_header("content-type", BINARY)
-    with path.open("rb") as file:
-        handler.set_header("content-length", os.fstat(file.fileno()).st_size)
-        while chunk := await asyncio.to_thread(file.read, CHUNK_SIZE):
+    handler.set_header("content-length", store.get_size(user, sha256))
+    started = False
+    try:
+        async for chunk in store.stream(user, sha256):
             handler.write(chunk)
-            try:
-                await handler.flush()
-            except iostream.StreamClosedError:
-                raise web.Finish from None
+            started = True
+            await handler.flush()
+    except iostream.StreamClosedError:
+        raise web.Finish from None
+    except RequestRejectedError:
+        if not started:
+            raise
+        handler.detach().close()

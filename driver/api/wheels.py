@@ -51,4 +51,4 @@ class WheelDownloadHandler(ApiHandler):
         """Send a wheel to a node that runs work for its owner."""
         if not self.may_download(self.peer.name, user):
             raise RequestRejectedError(f"Node {self.peer.name} has no allocation of {user}, so it gets no wheels.", 403)
-        await send_file(self, self.wheels.get_path(user, sha256))
+        await send_file(self, self.wheels, user, sha256)

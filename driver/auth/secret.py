@@ -32,6 +32,11 @@ class MeshSecret:
 
     key: bytes = field(repr=False)
 
+    @property
+    def identifier(self) -> str:
+        """A public name of the mesh, which does not change when its CA is rotated."""
+        return HKDF(SHA256(), 16, None, b"identifier").derive(self.key).hex()
+
     def encrypt(self, data: bytes, purpose: str) -> str:
         """Encrypt and authenticate `data`, and return ASCII text."""
         return self._get_cipher(purpose).encrypt(data).decode()

@@ -8,7 +8,6 @@ from collections.abc import Callable
 from contextlib import closing
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
 
 import msgspec
 import sqlalchemy as sa
@@ -19,7 +18,8 @@ from computemesh.driver.catalog.rules import add_rule
 from computemesh.driver.nodes.service import NodeService
 from computemesh.driver.state import schema
 from computemesh.driver.state.event_log import EventLog
-from computemesh.driver.state.file_store import UserFileStore
+from computemesh.driver.state.file_store import Upload, UserFileStore
+from computemesh.driver.state.storage import Storage
 from computemesh.driver.state.store import StateStore, upsert
 from computemesh.exceptions import ComputeMeshError, RequestRejectedError
 from computemesh.models.batch import JobFile, validate_files
@@ -41,7 +41,7 @@ from computemesh.models.inference import normalize_name
 from computemesh.models.requirements import parse_requirement
 from computemesh.protocol.base import Message
 from computemesh.protocol.inference import ModelReport, SetModels
-from computemesh.storage.content import Upload, hash_content
+from computemesh.storage.content import hash_content
 from computemesh.utils.concurrency import run_in_daemon_thread
 
 FILE_OWNER = "*"
@@ -54,6 +54,7 @@ _SETTINGS = frozenset({"template", "system", "parameters", "messages", "renderer
 class ModelFileStore(UserFileStore):
     """The files of the catalog's models."""
 
+    kind = "models"
     noun = "model file"
     limit_key = "models.file-limit"
     full_advice = "Delete a model with `mesh models remove`"
@@ -65,8 +66,8 @@ class CatalogService:
 
     Parameters
     ----------
-    directory
-        A private directory for the models' files.
+    storage
+        The location of the models' files.
     send
         Sends a message to a node's agent.
     on_change
@@ -76,7 +77,7 @@ class CatalogService:
     def __init__(
         self,
         store: StateStore,
-        directory: Path,
+        storage: Storage,
         nodes: NodeService,
         events: EventLog,
         send: Callable[[str, Message], bool],
@@ -87,7 +88,7 @@ class CatalogService:
             texts = connection.execute(sa.select(schema.models.c.entry)).scalars()
             entries = [msgspec.json.decode(text, type=CatalogEntry) for text in texts]
         self.catalog = Catalog({entry.name: entry for entry in entries})
-        self.files = ModelFileStore(directory, lambda _: self._list_used_files())
+        self.files = ModelFileStore(storage, store, lambda _: self._list_used_files())
         self._lock = asyncio.Lock()
         self._downloads: dict[str, Download] = {}
         self._pulls: dict[str, tuple[ModelSource, asyncio.Task[None]]] = {}
@@ -127,7 +128,7 @@ class CatalogService:
         if missing := self._reserve(source):
             return ImportResponse(tuple(missing))
         for file in _list_files(source):
-            if self.files.get_path(FILE_OWNER, file.sha256).stat().st_size != file.size:
+            if self.files.get_size(FILE_OWNER, file.sha256) != file.size:
                 raise RequestRejectedError(f"The file {file.path} does not have {file.size:,} bytes. Correct its size.")
         await self._add(name, request, digest, source, origin="")
         return ImportResponse()
@@ -167,11 +168,11 @@ class CatalogService:
             kind, verb = ("model-allowed", "allowed") if request.allow else ("model-forbidden", "forbidden")
             self._events.record(kind, f"The model {name} was {verb} on {request.target}", model=name)
 
-    def get_file(self, node: str, sha256: str) -> Path:
-        """Return a file of a model that a node should install."""
+    def check_download(self, node: str, sha256: str) -> None:
+        """Reject a download unless the file belongs to a model that the node should install."""
         for entry in self.catalog.list_installed(self._nodes.get(node).info):
             if entry.source is not None and any(file.sha256 == sha256 for file in _list_files(entry.source)):
-                return self.files.get_path(FILE_OWNER, sha256)
+                return
         raise RequestRejectedError(f"No model for {node} has a file with the digest {sha256:.64}.", 404)
 
     def handle_connect(self, node: str) -> None:
@@ -259,8 +260,7 @@ class CatalogService:
                     continue
                 with closing(self.files.start_upload(FILE_OWNER, file.sha256, file.size)) as upload:
                     await run_in_daemon_thread(partial(repository.download, file, partial(write, upload)))
-                    await run_in_daemon_thread(upload.sync)
-                    self.files.commit(upload)
+                    await self.files.commit(upload)
             await self._add(name, request, digest, source, origin=request.name)
             del self._downloads[name]
         except (ComputeMeshError, OSError, sa.exc.SQLAlchemyError) as error:

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
-import shutil
 from contextlib import closing
 from pathlib import Path
 
@@ -13,8 +11,9 @@ from computemesh.models.environment import EnvironmentSpec, Package
 
 
 class WheelStore(UserFileStore):
-    """The wheels of the users' environments."""
+    """The wheels of the users' environments. Any driver can `fetch` from ``WheelStore(storage)``."""
 
+    kind = "wheels"
     noun = "wheel"
     limit_key = "environments.upload-limit"
     full_advice = "List large packages in computemesh.environments.exclude"
@@ -26,14 +25,13 @@ class WheelStore(UserFileStore):
 
     async def fetch(self, user: str, package: Package, destination: Path) -> None:
         """Copy a wheel to the file `destination`."""
-        await asyncio.to_thread(shutil.copyfile, self.get_path(user, package.sha256), destination)
+        with destination.open("wb") as file:
+            async for chunk in self.stream(user, package.sha256):
+                await asyncio.to_thread(file.write, chunk)
 
     async def copy(self, owner: str, user: str, sha256: str) -> None:
         """Give `user` a copy of a wheel of `owner`."""
-        with (
-            self.get_path(owner, sha256).open("rb") as file,
-            closing(self.start_upload(user, sha256, os.fstat(file.fileno()).st_size)) as upload,
-        ):
-            while chunk := await asyncio.to_thread(file.read, 2**20):
-                upload.write(chunk)
-            self.commit(upload)
+        with closing(self.start_upload(user, sha256, self.get_size(owner, sha256))) as upload:
+            async for chunk in self.stream(owner, sha256):
+                await upload.append(chunk)
+            await self.commit(upload)

@@ -286,7 +286,7 @@ class JobService:
         sizes: dict[str, int] = {}
         for count, file in enumerate(request.iterate_inputs(), 1):
             if file.sha256 not in sizes:
-                sizes[file.sha256] = self.files.get_path(user, file.sha256).stat().st_size
+                sizes[file.sha256] = self.files.get_size(user, file.sha256)
             if file.size != sizes[file.sha256]:
                 raise InvalidJobError(
                     f"The input {file.path} has {sizes[file.sha256]:,} bytes, not {file.size:,}. Correct its size."

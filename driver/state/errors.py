@@ -20,10 +20,17 @@ class NotLeaderError(DriverError):
 
 
 class StoreUnavailableError(RequestRejectedError):
-    """The database is unreachable or has no free space. The API responds with status 503."""
+    """The database or the file store is unreachable or has no free space. The API responds with status 503."""
 
     def __init__(self, message: str) -> None:
         super().__init__(message, 503)
+
+
+class DamagedFileError(RequestRejectedError):
+    """A stored file is missing or has a wrong digest. The API responds with status 410."""
+
+    def __init__(self, message: str) -> None:
+        super().__init__(message, 410)
 
 
 def unusable_journal_error(path: Path, reason: object) -> UnusableJournalError:

@@ -16,12 +16,12 @@ STATE_CHANGES = frozenset({
     "cluster-started", "cluster-updated", "cluster-stopped", "allocation-started", "allocation-ended",
     "node-cordoned", "node-uncordoned", "node-draining", "node-drained", "quota-updated",
     "environment-created", "environment-removed", "library-installed", "library-uninstalled",
-    "api-key-created", "api-key-revoked", "api-keys-used",
+    "api-key-created", "api-key-revoked", "api-keys-used", "admin-policy-updated",
 })
 """Kinds that change the cluster state. All others are informational."""
 DRIVER_EVENTS = frozenset({
     "driver-started", "driver-stopped", "journal-recovered", "scheduler-started", "scheduler-died", "cluster-failed",
-    "enrollment-rejected", "user-enrolled", "login-link-created", "admin-policy-updated", "policy-rejected",
+    "enrollment-rejected", "user-enrolled", "login-link-created", "policy-rejected",
     "address-locked-out", "node-alive", "node-suspected", "node-dead", "node-left", "node-event",
     "node-pause-requested", "node-resume-requested", "node-wake-requested",
     "worker-joined", "worker-left", "worker-unreachable",

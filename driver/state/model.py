@@ -153,6 +153,10 @@ class ClusterState:
         self.environments: dict[str, dict[str, NamedEnvironment]] = {}
         """Named environments by owner and name. The shared ones are stored under ``*``."""
         self.rollouts: tuple[Rollout, ...] = ()
+        self.admin_policy = ""
+        """The text of the administrator's policy file."""
+        self.admin_policy_sequence = 0
+        """The record that set `admin_policy`."""
 
     def apply(self, record: JournalRecord) -> None:
         """Apply a record. Raise `IncompatibleSchemaError` for an unknown kind, since it could be a revocation."""
@@ -213,6 +217,7 @@ class ClusterState:
             "quotas": {user: dict(overrides) for user, overrides in self.quotas.items()},
             "environments": to_builtins(self.environments),
             "rollouts": [to_builtins(rollout) for rollout in self.rollouts],
+            "admin_policy": [self.admin_policy, self.admin_policy_sequence],
         }
 
     def restore(self, snapshot: dict[str, Any]) -> None:
@@ -232,6 +237,7 @@ class ClusterState:
         self.quotas = {user: dict(overrides) for user, overrides in snapshot.get("quotas", {}).items()}
         self.environments = from_builtins(snapshot.get("environments", {}), dict[str, dict[str, NamedEnvironment]])
         self.rollouts = from_builtins(snapshot.get("rollouts", ()), tuple[Rollout, ...])
+        self.admin_policy, self.admin_policy_sequence = snapshot.get("admin_policy", ("", 0))
 
     # One handler for each kind in STATE_CHANGES.
 
@@ -288,6 +294,10 @@ class ClusterState:
         for key in user_sessions[: max(0, len(user_sessions) + 1 - MAX_SESSIONS_PER_USER)]:
             del self.sessions[key]
         self.sessions[record.data["digest"]] = session
+
+    def _on_admin_policy_updated(self, record: JournalRecord) -> None:
+        if "policy" in record.data:  # Earlier versions kept the policy only in its file.
+            self.admin_policy, self.admin_policy_sequence = record.data["policy"], record.sequence
 
     def _on_quota_updated(self, record: JournalRecord) -> None:
         if overrides := record.data["overrides"]:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from sqlalchemy import BigInteger, Boolean, Column, Double, Index, Integer, MetaData, String, Table, Text
 
-REVISION = "0004"
+REVISION = "0005"
 """The Alembic revision that these tables correspond to."""
 
 SERIAL = BigInteger().with_variant(Integer, "sqlite")
@@ -154,6 +154,16 @@ job_files = Table(
     metadata,
     Column("job", Text, primary_key=True),
     Column("sha256", Text, primary_key=True),
+    sqlite_with_rowid=False,
+)
+
+# The objects of the file store.
+files = Table(
+    "files",
+    metadata,
+    Column("name", Text, primary_key=True),
+    Column("size", BigInteger, nullable=False),
+    Column("created_at", Double, nullable=False),
     sqlite_with_rowid=False,
 )
 

@@ -17,7 +17,7 @@ from contextlib import ExitStack, asynccontextmanager
 from pathlib import Path
 from typing import BinaryIO, TypeVar
 
-from computemesh.exceptions import DriverUnreachableError
+from computemesh.exceptions import DriverUnreachableError, RequestRejectedError
 from computemesh.models.batch import JobFile, JobSpec
 from computemesh.net.api_client import DriverClient
 from computemesh.net.transfer import CHUNK_SIZE, download_file, upload_file
@@ -126,6 +126,10 @@ class DriverTransfers:
                 try:
                     return await run_in_daemon_thread(lambda: request(self.get_identity(), pace))
                 except DriverUnreachableError:
+                    await asyncio.sleep(RETRY_DELAY)
+                except RequestRejectedError as error:
+                    if error.status != 503:  # An outage of the driver's file store must not fail the task.
+                        raise
                     await asyncio.sleep(RETRY_DELAY)
         finally:
             cancelled.set()

@@ -16,6 +16,7 @@ from computemesh.driver.nodes.service import NodeService
 from computemesh.driver.state.event_log import EventLog
 from computemesh.driver.state.model import ClusterState
 from computemesh.driver.state.recovery import open_journal
+from computemesh.driver.state.storage import Storage
 from computemesh.exceptions import ComputeMeshError, RequestRejectedError
 from computemesh.models.environment import EnvironmentSpec, Package
 from computemesh.models.libraries import InstalledPackage, NamedEnvironment
@@ -28,20 +29,23 @@ SPEC = EnvironmentSpec("3.12", (Package("computemesh", "1", "computemesh-1-py3-n
 
 
 @pytest.fixture
-def events(tmp_path):
+def journal(tmp_path):
     with closing(open_journal(tmp_path)) as journal:
-        events = EventLog(journal)
-        events.record("node-enrolled", "", "desk")
-        yield events
+        yield journal
 
 
 @pytest.fixture
-def wheels(events, tmp_path):
-    wheels = WheelStore(tmp_path / "wheels", lambda user: list_used_wheels(events.state, user))
+def events(journal):
+    events = EventLog(journal)
+    events.record("node-enrolled", "", "desk")
+    return events
+
+
+@pytest.fixture
+async def wheels(journal, events, tmp_path):
+    wheels = WheelStore(Storage(tmp_path), journal.store, lambda user: list_used_wheels(events.state, user))
     for user in ("ada", "admin"):
-        with closing(wheels.start_upload(user, DIGEST, 5)) as upload:
-            upload.write(b"wheel")
-            upload.commit()
+        await wheels.put(user, b"wheel")
     return wheels
 
 
@@ -67,7 +71,7 @@ async def test_users_see_their_own_and_shared_environments(named, wheels):
     assert [item.name for item in named.get_all("ada")] == ["mine", "course"]
     assert [item.name for item in named.get_all("admin")] == ["course"]
     await named.use("bob", "course")
-    assert wheels.get_path("bob", DIGEST).read_bytes() == b"wheel"
+    assert await wheels.read("bob", DIGEST) == b"wheel"
 
 
 @pytest.mark.parametrize(
@@ -95,7 +99,7 @@ def test_number_of_environments_is_limited(named):
         named.create(ADA, NamedEnvironment("more", SPEC), False)
 
 
-def test_wheels_of_an_environment_are_kept(named, wheels):
+async def test_wheels_of_an_environment_are_kept(named, wheels):
     named.create(ADA, NamedEnvironment("mine", SPEC), False)
     with dask.config.set({"computemesh.environments.upload-limit": "100 kB"}):
         with pytest.raises(RequestRejectedError, match="limit"):

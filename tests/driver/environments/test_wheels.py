@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import datetime
 import hashlib
-import os
 from types import SimpleNamespace
 
 import dask
@@ -17,9 +16,11 @@ from computemesh.driver.api.transfers import UploadHandler
 from computemesh.driver.api.wheels import MissingWheelsHandler, WheelDownloadHandler
 from computemesh.driver.auth.ca import open_authority
 from computemesh.driver.environments.wheels import WheelStore
+from computemesh.driver.state.storage import CHUNK_SIZE, Storage
+from computemesh.driver.state.store import StateStore
 from computemesh.environments.capture import CapturedEnvironment, upload_wheels
 from computemesh.environments.transfer import download_wheel, upload_wheel
-from computemesh.exceptions import AuthenticationError, DriverError, RequestRejectedError
+from computemesh.exceptions import AuthenticationError, DriverError, DriverUnreachableError, RequestRejectedError
 from computemesh.models.environment import EnvironmentSpec, Package
 from computemesh.net.api_client import DriverClient
 from computemesh.security.certificates import Role, create_csr, generate_key, key_pem
@@ -45,7 +46,9 @@ async def mesh(tmp_path, monkeypatch):
         signed = authority.issue(create_csr(key, name), identity.role, name, ["127.0.0.1"], now, lifetime)
         save_identity(identity, authority.pem, signed.certificate, key_pem(key))
     in_use = set()
-    store = WheelStore(tmp_path / "wheels", lambda user: in_use)
+    state = StateStore(tmp_path / "state.sqlite")
+    state.start_term()
+    store = WheelStore(Storage(tmp_path), state, lambda user: in_use)
     services = {
         "auth": SimpleNamespace(authenticate=lambda peer: peer, check_change_rate=lambda peer: None),
         "wheels": store,
@@ -65,6 +68,7 @@ async def mesh(tmp_path, monkeypatch):
     yield SimpleNamespace(**identities, auth=services["auth"], store=store, in_use=in_use, directory=tmp_path)
     https.stop()
     await https.close_all_connections()
+    state.close()
 
 
 def create_environment(directory, *names):
@@ -116,10 +120,28 @@ async def test_upload_is_rejected(mesh, tmp_path, caller, digest):
 
 async def test_damaged_download_is_discarded(mesh, tmp_path):
     spec, _ = await upload(mesh, "alpha")
-    mesh.store.get_path("ada", spec.packages[0].sha256).write_bytes(b"damaged")
+    next(tmp_path.glob("wheels/*/*")).write_bytes(b"x" * SIZE)
     with pytest.raises(DriverError, match="damaged"):
         await download_wheel(mesh.busy, "ada", spec.packages[0], tmp_path / "node.whl")
     assert not (tmp_path / "node.whl").exists()
+    await upload(mesh, "alpha")
+    await download_wheel(mesh.busy, "ada", spec.packages[0], tmp_path / "node.whl")
+
+
+async def test_large_damaged_file_is_not_sent_completely(mesh, tmp_path):
+    digest = await mesh.store.put("ada", bytes(3 * CHUNK_SIZE))
+    next(tmp_path.glob("wheels/*/*")).write_bytes(b"x" * 3 * CHUNK_SIZE)
+    with pytest.raises(DriverUnreachableError):
+        await download_wheel(mesh.busy, "ada", Package("a", "1", "a.whl", digest), tmp_path / "node.whl")
+
+
+async def test_unavailable_store(mesh, tmp_path):
+    (tmp_path / "wheels").touch()
+    with pytest.raises(RequestRejectedError, match="cannot use its file store") as error:
+        await upload(mesh, "alpha")
+    assert error.value.status == 503
+    (tmp_path / "wheels").unlink()
+    assert len((await upload(mesh, "alpha"))[1]) == 1
 
 
 async def test_interrupted_upload_frees_its_room(mesh, tmp_path):
@@ -127,11 +149,11 @@ async def test_interrupted_upload_frees_its_room(mesh, tmp_path):
     with dask.config.set({"computemesh.environments.upload-limit": SIZE}):
         _, writer = await asyncio.open_connection(host, port, ssl=mesh.ada.client_context([Role.DRIVER]))
         writer.write(f"PUT /v1/wheels/{'0' * 64} HTTP/1.1\r\nHost: a\r\nContent-Length: {SIZE}\r\n\r\npart".encode())
-        await async_wait_for(lambda: list(tmp_path.glob("wheels/*/incomplete/*")), "the upload to start")
+        await async_wait_for(lambda: mesh.store._uploads, "the upload to start")
         with pytest.raises(RequestRejectedError, match="upload-limit"):
             await upload(mesh, "alpha")
         writer.transport.abort()
-        await async_wait_for(lambda: not list(tmp_path.glob("wheels/*/incomplete/*")), "the upload to end")
+        await async_wait_for(lambda: not mesh.store._uploads, "the upload to end")
         await upload(mesh, "alpha")
 
 
@@ -143,7 +165,7 @@ async def test_revocation_during_upload(mesh, tmp_path):
     digest = hashlib.sha256(b"ab").hexdigest()
     reader, writer = await asyncio.open_connection(host, port, ssl=mesh.ada.client_context([Role.DRIVER]))
     writer.write(f"PUT /v1/wheels/{digest} HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\n\r\na".encode())
-    await async_wait_for(lambda: list(tmp_path.glob("wheels/*/incomplete/*")), "the upload to start")
+    await async_wait_for(lambda: mesh.store._uploads, "the upload to start")
     mesh.auth.authenticate = revoked
     writer.write(b"b")
     assert (await reader.readline()).startswith(b"HTTP/1.1 401")
@@ -154,8 +176,8 @@ async def test_revocation_during_upload(mesh, tmp_path):
 async def test_limit_removes_oldest_unused_wheel(mesh):
     with dask.config.set({"computemesh.environments.upload-limit": 3 * SIZE}):
         spec, _ = await upload(mesh, "alpha", "beta", "gamma")
-        for age, package in enumerate(spec.packages):
-            os.utime(mesh.store.get_path("ada", package.sha256), (age, age))
+        for package in spec.packages:
+            assert mesh.store.contains("ada", package.sha256)
         mesh.in_use.add(spec.packages[0].sha256)
         with pytest.raises(RequestRejectedError, match="upload-limit"):
             await upload(mesh, "delta", "epsilon", "zeta")
