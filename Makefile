@@ -1,6 +1,6 @@
 # Each target calls bootstrap.py, which also works without make. Pass further arguments as ARGS="-k cancel".
 PYTHON ?= python3
-TIERS = test-e2e test-packaging test-browser test-models test-netns test-workspace test-criu test-chaos test-dask-newest
+TIERS = test-e2e test-packaging test-browser test-models test-netns test-workspace test-criu test-ha test-chaos test-dask-newest
 COMMANDS = install demo docs test test-all test-components $(TIERS) benchmarks lock
 
 .PHONY: help criu clean $(COMMANDS)

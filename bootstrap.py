@@ -5,7 +5,7 @@
     python3 bootstrap.py docs [ARGS]      build the documentation into build/docs; ARGS go to Sphinx
     python3 bootstrap.py test [ARGS]      lint, check types and run the default tests; ARGS go to pytest
     python3 bootstrap.py test-all         the same, followed by every tier
-    python3 bootstrap.py test-TIER [ARGS] one tier: e2e, packaging, browser, models, netns, workspace, criu or chaos
+    python3 bootstrap.py test-TIER [ARGS] one tier: e2e, packaging, browser, models, netns, workspace, criu, ha or chaos
     python3 bootstrap.py test-dask-newest a selection of tests with the newest Dask, in a second environment
     python3 bootstrap.py test-components  one short test each of the sandbox, CRIU, the browser, a network fault and FUSE
     python3 bootstrap.py system-packages  install the system packages without which default tests are skipped
@@ -17,6 +17,7 @@ This script uses only the standard library and old syntax, because its first job
 """
 
 import ctypes
+import glob
 import hashlib
 import os
 import shutil
@@ -37,6 +38,7 @@ BENCHMARKS = (
     "failure_detection churn migration checkpoint dashboard tenancy environments workspace jobs models"
 ).split()
 
+POSTGRES = "/usr/lib/postgresql/*/bin/postgres"
 # The Debian package of each program or library that tests use.
 DEBIAN_PACKAGES = {
     "bwrap": "bubblewrap",
@@ -45,6 +47,7 @@ DEBIAN_PACKAGES = {
     "crun": "crun",
     "curl": "curl",
     "dbus-daemon": "dbus-daemon",
+    "etcd": "etcd-server",
     "g++": "g++",
     "ip": "iproute2",
     "libatomic.so.1": "libatomic1",
@@ -54,12 +57,14 @@ DEBIAN_PACKAGES = {
     "msiinfo": "msitools",
     "openssl": "openssl",
     "podman": "podman",
+    POSTGRES: "postgresql",
     "slirp4netns": "slirp4netns",
     "systemd-analyze": "systemd",
     "wixl": "wixl",
     "xdotool": "xdotool",
     "Xvfb": "xvfb",
 }
+SERVICES = {"etcd-server": "etcd", "postgresql": "postgresql"}
 SANDBOX = ["bwrap", "libseccomp.so.2"]
 DESKTOP = ["Xvfb", "xdotool", "libXss.so.1", "dbus-daemon"]
 CONTAINERS = ["podman", "crun", "busybox", "openssl"]
@@ -74,9 +79,10 @@ TIERS = {
     "netns": SANDBOX + CONTAINERS + ["ip", "slirp4netns"],
     "workspace": SANDBOX + ["libfuse3.so.3"],
     "criu": SANDBOX + BROWSER + ["ip", "libfuse3.so.3"],
+    "ha": SANDBOX + ["ip", "openssl", POSTGRES, "etcd"],
     "chaos": SANDBOX + ["ip"],
 }
-ROOT_TIERS = ("netns", "workspace", "criu", "chaos")
+ROOT_TIERS = ("netns", "workspace", "criu", "ha", "chaos")
 CRIU_TIERS = ("criu", "chaos")
 # The tests of one file share their cluster. One test of any other tier can keep two cores busy by itself.
 PARALLEL_TIERS = ("default", "e2e")
@@ -211,6 +217,8 @@ def link_labextension(venv=VENV):
 
 
 def is_installed(requirement):
+    if requirement == POSTGRES:
+        return bool(glob.glob(POSTGRES) or shutil.which("postgres"))
     if ".so" not in requirement:
         return shutil.which(requirement) is not None
     try:
@@ -253,6 +261,7 @@ def prepare_system(tiers):
         # An unreachable third-party repository fails the update, but need not fail the installation.
         subprocess.call(apt + ["update"])
         run_checked(apt + ["install", "--yes", "--no-install-recommends"] + missing, "install " + " ".join(missing))
+        disable_services([SERVICES[package] for package in missing if package in SERVICES])
     if needs_criu:
         install("test")
         run_checked(
@@ -263,6 +272,14 @@ def prepare_system(tiers):
     if "models" in tiers:
         install("test")
         install_engines()
+
+
+def disable_services(services):
+    """Stop and disable the services that Debian has started after their installation. Tests start their own."""
+    for service in services:
+        for command in (["service", service, "stop"], ["update-rc.d", service, "disable"]):
+            command = as_root("stop " + service) + ["env", "PATH=/usr/sbin:/usr/bin:/sbin:/bin"] + command
+            subprocess.call(command, stdout=subprocess.DEVNULL)
 
 
 def install_engines():

@@ -42,6 +42,7 @@ from computemesh.driver.nodes.service import HEALTH_CHECK_INTERVAL, NodeService
 from computemesh.driver.nodes.wake_on_lan import Demand, WakeOnLan, parse_demand
 from computemesh.driver.state.event_log import EventLog
 from computemesh.driver.state.journal import Journal
+from computemesh.driver.state.recovery import register_authority
 from computemesh.driver.state.storage import Storage
 from computemesh.environments.builder import EnvironmentBuilder, default_directory
 from computemesh.net.api_client import local_versions
@@ -75,6 +76,7 @@ class Driver:
     ) -> None:
         self.versions = local_versions()
         self.events = events = EventLog(journal)
+        register_authority(journal.store, auth.authority.pin)
         self.auth = AuthService(auth, events)
         self.auth.renew_local_identities()
         self.identity = load_identity(directory)

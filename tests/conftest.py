@@ -108,3 +108,14 @@ def check_default_scheduler() -> Iterator[None]:
     after = dask.config.get("scheduler", None)
     dask.config.set(scheduler=before)
     assert after == before
+
+
+@pytest.fixture(scope="session")
+def postgres():
+    """A PostgreSQL server for tests in the tier `ha`. A test that stops it must start it again."""
+    from computemesh.testing.services import PostgresServer, find_postgres
+
+    if find_postgres() is None:
+        pytest.skip("PostgreSQL is not installed")
+    with PostgresServer() as server:
+        yield server

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from computemesh.exceptions import ConfigurationError, DriverError, RequestRejectedError
+from computemesh.exceptions import ConfigurationError, RequestRejectedError
 
 
 class IncompatibleSchemaError(ConfigurationError):
@@ -13,10 +13,6 @@ class IncompatibleSchemaError(ConfigurationError):
 
 class UnusableJournalError(ConfigurationError):
     """The journal is missing, damaged or outdated."""
-
-
-class NotLeaderError(DriverError):
-    """A write was refused, because the writer does not hold the current term."""
 
 
 class StoreUnavailableError(RequestRejectedError):
@@ -33,7 +29,15 @@ class DamagedFileError(RequestRejectedError):
         super().__init__(message, 410)
 
 
-def unusable_journal_error(path: Path, reason: object) -> UnusableJournalError:
+class UnknownOutcomeError(StoreUnavailableError):
+    """The database failed during a commit, so the transaction may have been stored."""
+
+
+class NotLeaderError(StoreUnavailableError):
+    """A write was refused, because the writer does not hold the current term."""
+
+
+def unusable_journal_error(path: Path | str, reason: object) -> UnusableJournalError:
     """Return the error for a journal that the driver must not start with."""
     return UnusableJournalError(
         f"The journal {path} cannot be used ({reason}). Starting with it could undo revocations. "
@@ -41,8 +45,12 @@ def unusable_journal_error(path: Path, reason: object) -> UnusableJournalError:
     )
 
 
-def incompatible_journal_error(path: Path, reason: object) -> IncompatibleSchemaError:
+def incompatible_journal_error(path: Path | str, reason: object) -> IncompatibleSchemaError:
     """Return the error for an intact journal that this version cannot read."""
+    if isinstance(path, str):
+        return IncompatibleSchemaError(
+            f"The database {path} was written by a newer version of ComputeMesh ({reason}). Upgrade this driver."
+        )
     return IncompatibleSchemaError(
         f"The journal {path} was written by another version of ComputeMesh ({reason}). Run that version, or move "
         f"{path}* to another directory and run `mesh recover`. All nodes and users then need a new token."

@@ -14,7 +14,12 @@ import sqlalchemy as sa
 from sqlalchemy.exc import SQLAlchemyError
 
 from computemesh.driver.state import schema
-from computemesh.driver.state.errors import IncompatibleSchemaError, incompatible_journal_error, unusable_journal_error
+from computemesh.driver.state.errors import (
+    IncompatibleSchemaError,
+    StoreUnavailableError,
+    incompatible_journal_error,
+    unusable_journal_error,
+)
 from computemesh.driver.state.event_kinds import AUDIT_ONLY_KINDS, KNOWN_KINDS, REPORTED_KINDS, STATE_CHANGES
 from computemesh.driver.state.model import ClusterState, JournalRecord
 from computemesh.driver.state.store import StateStore, get_cause
@@ -74,10 +79,14 @@ class Journal:
         try:
             with self.store.read() as connection:
                 self._replay(connection, state)
+        except StoreUnavailableError:
+            raise
         except IncompatibleSchemaError as error:
-            raise incompatible_journal_error(self.store.path, error) from None
+            raise incompatible_journal_error(self.store.path or self.store.name, error) from None
         except (SQLAlchemyError, ValueError, LookupError, TypeError, RecursionError, DriverError) as error:
-            raise unusable_journal_error(self.store.path, f"it is damaged: {str(get_cause(error))[:100]!r}") from None
+            raise unusable_journal_error(
+                self.store.path or self.store.name, f"it is damaged: {str(get_cause(error))[:100]!r}"
+            ) from None
         return state
 
     def _replay(self, connection: sa.Connection, state: ClusterState) -> None:
@@ -104,7 +113,7 @@ class Journal:
 
     def check_head(self, head: Path) -> None:
         """Raise `UnusableJournalError` unless the journal contains the last state change recorded in `head`."""
-        path = self.store.path
+        path = self.store.path or self.store.name
         try:
             identifier, number = head.read_text("ascii").split()
             expected = int(number)
@@ -140,7 +149,8 @@ class Journal:
             if record.sequence != expected:
                 raise ValueError(f"The record has the sequence number {record.sequence}, expected {expected}.")
             data = json.dumps(record.data)
-            checksum = _record_checksum(record.time, record.kind, record.node, data, record.actor, record.source)
+            node, actor, source = map(schema.replace_nul, (record.node, record.actor, record.source))
+            checksum = _record_checksum(record.time, record.kind, node, data, actor, source)
             row = {name: getattr(record, name) for name in _RECORD_FIELDS}
             rows.append({**row, "data": data, "term": self.store.term, "checksum": checksum})
         with self.store.write() as connection:

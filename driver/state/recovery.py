@@ -5,18 +5,23 @@ from __future__ import annotations
 import tempfile
 import time
 from collections.abc import Collection
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+import sqlalchemy as sa
+from cryptography import x509
 from sqlalchemy.exc import SQLAlchemyError
 
-from computemesh.driver.state.errors import UnusableJournalError, unusable_journal_error
+from computemesh.driver.state import schema
+from computemesh.driver.state.errors import StoreUnavailableError, UnusableJournalError, unusable_journal_error
 from computemesh.driver.state.event_log import EventLog
 from computemesh.driver.state.journal import Journal
 from computemesh.driver.state.model import LOCAL_ADMIN, RESERVED_NAMES, ClusterState
-from computemesh.driver.state.store import StateStore, get_cause
-from computemesh.exceptions import ConfigurationError
+from computemesh.driver.state.store import StateStore, get_cause, insert_missing
+from computemesh.exceptions import ComputeMeshError, ConfigurationError
+from computemesh.security.certificates import certificate_digest, fingerprint
+from computemesh.security.credentials import load_identity
 
 JOURNAL_FILE = Path("driver", "journal.sqlite")
 """The file of the state store, which holds the journal and the usage history."""
@@ -24,30 +29,99 @@ HEAD_FILE = Path("journal.head")
 """Identifies the journal's last state change. Outside ``driver/``, so that restoring a backup does not roll it back."""
 
 
-def open_journal(home: Path) -> Journal:
-    """Verify the journal in `home`, start a term, and return it. Call this before the CA of a new mesh is created.
+def open_journal(home: Path, store: StateStore | None = None, expected_term: int | None = None) -> Journal:
+    """Verify the journal, start a term, and return the journal. Call this before the CA of a new mesh is created.
+
+    Parameters
+    ----------
+    home : Path
+        The driver's home directory.
+    store : StateStore, optional
+        By default, the SQLite file in `home`. Closing the journal closes the store. Use a new object for each term, so
+        that the threads of an earlier term cannot write.
+    expected_term : int, optional
+        See `StateStore.start_term`.
 
     Raises
     ------
     ConfigurationError
-        If the journal is incompatible, or the mesh has a CA and its journal is missing, damaged or outdated.
+        If the journal is incompatible, belongs to another mesh, or is missing, damaged or outdated.
+    StoreUnavailableError
+        If the database is unavailable, or another driver has started a term after `expected_term`.
     """
+    if store is not None and store.shared:
+        check_home(home, store)
+        store.start_term(expected_term)
+        journal = Journal(store)
+        journal.replay(ClusterState())
+        return journal
     existing = _has_authority(home)
-    if existing and not (home / JOURNAL_FILE).exists():
+    if store is None and existing and not (home / JOURNAL_FILE).exists():
         raise unusable_journal_error(home / JOURNAL_FILE, "it is missing")
-    journal = Journal(StateStore(home / JOURNAL_FILE), head=home / HEAD_FILE)
+    journal = Journal(store or StateStore(home / JOURNAL_FILE), head=home / HEAD_FILE)
     try:
         # A journal with certificates belongs to an existing mesh, even if the CA's files are missing.
         if journal.replay(ClusterState()).certificates or existing:
             journal.check_head(home / HEAD_FILE)
-            journal.store.start_term()
+            journal.store.start_term(expected_term)
         else:
-            journal.store.start_term()
+            journal.store.start_term(expected_term)
             journal.reset_head(home / HEAD_FILE)
-    except ConfigurationError:
+    except ComputeMeshError:
         journal.close()
         raise
     return journal
+
+
+def check_home(home: Path, store: StateStore) -> None:
+    """Raise `ConfigurationError` unless `home` and the shared `store` hold the same mesh, or are both new.
+
+    This only reads, so a driver can call it before it campaigns.
+    """
+    pins, records, started = set[str](), 0, store.read_term() > 0
+    if started:
+        with store.read() as connection:
+            pins = set(connection.scalars(sa.select(schema.authorities.c.pin)))
+            records = connection.execute(sa.select(schema.leader.c.last_sequence)).scalar_one()
+    directory = home / "driver"
+    if not _has_authority(home):
+        if pins or records:
+            raise ConfigurationError(
+                f"The database {store.name} holds a mesh, but {home} does not have its CA. To add this machine as a "
+                "driver, run `mesh drivers add` on a driver of that mesh. For a new mesh, use an empty database."
+            )
+    elif not pins and not records:
+        # A first start can be interrupted after it has created the CA.
+        if not started or (directory / "identity.json").exists():
+            raise ConfigurationError(
+                f"{home} belongs to an existing mesh, but the database {store.name} is empty. Starting with it would "
+                "lose all nodes, users and jobs. Check the URL, or copy the state there with `mesh state move`."
+            )
+    elif pins.isdisjoint(_read_pins(directory)) and not _has_issued_identity(store, directory):
+        raise ConfigurationError(
+            f"The database {store.name} holds another mesh than {home}: their CAs differ. Check the URL and --home."
+        )
+
+
+def register_authority(store: StateStore, pin: str) -> None:
+    """Record that the CA with the fingerprint `pin` belongs to the mesh in `store`."""
+    with store.write() as connection:
+        insert_missing(connection, schema.authorities, [{"pin": pin}])
+
+
+def _read_pins(directory: Path) -> set[str]:
+    with suppress(OSError, ValueError):
+        return set(map(fingerprint, x509.load_pem_x509_certificates((directory / "authority.crt").read_bytes())))
+    return set()
+
+
+def _has_issued_identity(store: StateStore, directory: Path) -> bool:
+    """Return whether the journal lists the driver's certificate. An earlier version did not register its CA."""
+    try:
+        digest = certificate_digest(load_identity(directory).certificate.read_bytes())
+    except (OSError, ValueError, ComputeMeshError):
+        return False
+    return any(issued.digest == digest for issued in Journal(store).replay(ClusterState()).certificates.values())
 
 
 def _has_authority(home: Path) -> bool:
@@ -137,7 +211,7 @@ def apply_recovery(home: Path, plan: RecoveryPlan) -> None:
             with events.transaction():
                 _record_plan(events, plan)
             journal.reset_head(home / HEAD_FILE)
-    except (OSError, SQLAlchemyError) as error:
+    except (OSError, SQLAlchemyError, StoreUnavailableError) as error:
         raise ConfigurationError(
             f"Cannot write to {home} ({get_cause(error)}). Fix this and run `mesh recover` again."
         ) from None

@@ -5,13 +5,37 @@ To change a table, add a revision to ``migrations/versions`` and set `REVISION` 
 
 from __future__ import annotations
 
-from sqlalchemy import BigInteger, Boolean, Column, Double, Index, Integer, MetaData, String, Table, Text
+import sqlalchemy as sa
+from sqlalchemy import BigInteger, Boolean, Column, Double, Index, MetaData, String, Table
 
 REVISION = "0005"
 """The Alembic revision that these tables correspond to."""
 
-SERIAL = BigInteger().with_variant(Integer, "sqlite")
-"""The type of a numeric primary key. SQLite orders and numbers rows only by an INTEGER, which has 64 bits there."""
+Integer = BigInteger().with_variant(sa.Integer, "sqlite")
+"""An integer with 64 bits in both databases."""
+SERIAL = Integer
+"""The type of a numeric primary key. SQLite orders and numbers rows only by an INTEGER."""
+
+
+def replace_nul(text: str) -> str:
+    """Return `text` as it is stored. PostgreSQL cannot store NUL characters."""
+    return text.replace("\0", "\ufffd")
+
+
+class Text(sa.TypeDecorator[str]):
+    """Text without NUL characters, which both databases order by code point."""
+
+    impl = sa.Text
+    cache_ok = True
+
+    def load_dialect_impl(self, dialect: sa.Dialect) -> sa.types.TypeEngine[str]:
+        """Return the column type for a database."""
+        return sa.Text(collation="C" if dialect.name == "postgresql" else None)
+
+    def process_bind_param(self, value: str | None, dialect: sa.Dialect) -> str | None:
+        """Return the value to store or to compare with."""
+        return None if value is None else replace_nul(value)
+
 
 metadata = MetaData()
 
@@ -25,7 +49,11 @@ leader = Table(
     Column("term", BigInteger, nullable=False),
     Column("identifier", Text, nullable=False),  # must match the head file
     Column("last_sequence", BigInteger, nullable=False),  # of the last record written, even if it was deleted since
+    Column("last_write", BigInteger, nullable=False, server_default="0"),  # a random number for each transaction
 )
+
+# The fingerprints of the mesh's current and earlier CAs.
+authorities = Table("authorities", metadata, Column("pin", Text, primary_key=True))
 
 records = Table(
     "records",

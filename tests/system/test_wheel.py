@@ -117,7 +117,7 @@ def test_build_without_symlinks(wheel, tmp_path):
 
 
 def test_all_modules_import(wheel, tmp_path):
-    venv = install(f"{wheel}[benchmarks,sql]", tmp_path)  # These extras include every optional dependency.
+    venv = install(f"{wheel}[benchmarks,postgresql,sql]", tmp_path)  # These extras include every optional dependency.
     files = [name for name in checksums(wheel) if name.endswith(".py")]
     modules = [name.removesuffix(".py").removesuffix("/__init__").replace("/", ".") for name in files]
     assert run(venv / "bin/python", "-c", IMPORT_MODULES, *modules, cwd=tmp_path) == "imported\n"

@@ -12,7 +12,7 @@ from sqlalchemy import Connection
 from computemesh.driver.state.errors import incompatible_journal_error
 
 
-def upgrade(connection: Connection, path: Path, revision: str | None) -> None:
+def upgrade(connection: Connection, path: Path | str, revision: str | None) -> None:
     """Migrate the database `path` from `revision` to the newest one, in the open transaction of `connection`.
 
     Raises
