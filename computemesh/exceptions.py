@@ -8,6 +8,8 @@
     ├── ConfigurationError
     ├── DriverError
     │   ├── DriverUnreachableError
+    │   │   ├── NoLeaderError
+    │   │   └── OutcomeUnknownError
     │   ├── AuthenticationError
     │   ├── ClusterStartError
     │   └── RequestRejectedError
@@ -54,6 +56,14 @@ class DriverError(ComputeMeshError):
 
 class DriverUnreachableError(DriverError, ConnectionError):
     """No driver responds at the address."""
+
+
+class NoLeaderError(DriverUnreachableError):
+    """A driver responds, but no leader does. The request was not processed."""
+
+
+class OutcomeUnknownError(DriverUnreachableError):
+    """The connection failed after a request was sent. The driver may have processed the request."""
 
 
 class AuthenticationError(DriverError):

@@ -18,6 +18,7 @@ from computemesh.environments.builder import default_directory
 from computemesh.environments.transfer import download_wheel
 from computemesh.models.node import HarvestState, NodeInfo, Sample
 from computemesh.net import wake_on_lan
+from computemesh.net.leader import get_drivers
 from computemesh.node_agent.allocations.manager import AllocationHooks, AllocationManager
 from computemesh.node_agent.allocations.sandboxes import SandboxFactory
 from computemesh.node_agent.availability.controller import AvailabilityConfig, AvailabilityController, current_time
@@ -282,7 +283,7 @@ class Agent:
     def _make_status(self, sample: Sample) -> StatusSnapshot:
         return StatusSnapshot(
             name=self.config.identity.name,
-            driver=self.session.reconnector.identity.driver,
+            driver=get_drivers(self.session.reconnector.identity).leader,
             connected=self.session.reconnector.connected,
             users=tuple(sorted({item.user for item in self.allocations}.union(self.allocations.batch.allocations))),
             state=self.enforcer.state,
@@ -300,7 +301,7 @@ class Agent:
         )
         return {
             "name": self.config.identity.name,
-            "driver": self.session.reconnector.identity.driver,
+            "driver": get_drivers(self.session.reconnector.identity).leader,
             "connected": self.session.reconnector.connected,
             "tasks": self.allocations.running_tasks,
             "allocations": [{**asdict(item.describe()), "user": item.user} for item in self.allocations],

@@ -29,6 +29,7 @@ from tornado.simple_httpclient import SimpleAsyncHTTPClient
 
 from computemesh.exceptions import ComputeMeshError, DriverUnreachableError, RequestRejectedError
 from computemesh.net.address import driver_url
+from computemesh.net.leader import DriverGroup, get_drivers
 from computemesh.security.certificates import Role
 from computemesh.security.credentials import Identity
 from computemesh.utils.errors import log_and_suppress
@@ -90,6 +91,8 @@ class PlotServer:
     url: str
     tls: ssl.SSLContext | None = None
     socket: str = ""
+    drivers: DriverGroup | None = None
+    """If set, `url` is a path on the leader."""
 
     async def fetch(self, path: str) -> httpclient.HTTPResponse:
         """Send a GET request and return the response.
@@ -99,9 +102,10 @@ class PlotServer:
         DriverError
             If the server is unreachable or the status is not 200.
         """
+        url = await self._resolve_url()
         client = SimpleAsyncHTTPClient(force_instance=True, resolver=self._resolver(), max_body_size=MAX_MESSAGE_SIZE)
         try:
-            response = await client.fetch(self._request(self.url, path), raise_error=False)
+            response = await client.fetch(self._request(url, path), raise_error=False)
         except (OSError, httpclient.HTTPError) as error:
             raise self._unreachable(error) from None
         finally:
@@ -112,14 +116,17 @@ class PlotServer:
         return response
 
     async def connect(self, path: str, subprotocols: list[str]) -> websocket.WebSocketClientConnection:
-        """Open a WebSocket, or raise `DriverUnreachableError`."""
-        request = self._request(self.url.replace("http", "ws", 1), path)
+        """Open a WebSocket, or raise `DriverError`."""
+        request = self._request((await self._resolve_url()).replace("http", "ws", 1), path)
         try:
             return await websocket.websocket_connect(
                 request, subprotocols=subprotocols, resolver=self._resolver(), max_message_size=MAX_MESSAGE_SIZE
             )
         except (OSError, httpclient.HTTPError, websocket.WebSocketError) as error:
             raise self._unreachable(error) from None
+
+    async def _resolve_url(self) -> str:
+        return self.url if self.drivers is None else driver_url(await self.drivers.resolve()) + self.url
 
     def _request(self, url: str, path: str) -> httpclient.HTTPRequest:
         # The first request is slow because the scheduler imports Bokeh on demand.
@@ -149,8 +156,8 @@ def _error_message(response: httpclient.HTTPResponse) -> str:
 
 def driver_plot_server(identity: Identity, cluster: str = "") -> PlotServer:
     """Return the driver's endpoint for the plots of `cluster`, authenticated as `identity`."""
-    url = f"{driver_url(identity.driver)}/v1/plots/{cluster}".removesuffix("/")
-    return PlotServer(url, identity.client_context((Role.DRIVER,)))
+    path = f"/v1/plots/{cluster}".removesuffix("/")
+    return PlotServer(path, identity.client_context((Role.DRIVER,)), drivers=get_drivers(identity))
 
 
 async def list_plots(identity: Identity, cluster: str, tickets: PlotTickets[str]) -> dict[str, Any]:

@@ -24,6 +24,7 @@ from computemesh.exceptions import (
 )
 from computemesh.net.address import driver_url
 from computemesh.net.api_client import DriverClient
+from computemesh.net.leader import get_drivers
 from computemesh.protocol.codec import decode, encode
 from computemesh.protocol.dashboard import (
     FEED_VERSION,
@@ -43,8 +44,8 @@ logger = logging.getLogger(__name__)
 FEED_PATH = "/v1/feed"
 INITIAL_RETRY_DELAY, MAX_RETRY_DELAY = 0.5, 5.0
 """Bounds of the exponential reconnect backoff, in seconds."""
-PING_INTERVAL = 5.0
-"""Seconds. An unresponsive driver is detected within two intervals."""
+PING_INTERVAL, FAILOVER_PING_INTERVAL = 5.0, 2.0
+"""Seconds, with one driver and with several. An unresponsive driver is detected within two intervals."""
 CONNECT_TIMEOUT = 5.0
 MAX_MESSAGE_SIZE = 64 * 2**20
 
@@ -155,8 +156,11 @@ async def _read_feed(
     identity: Identity, on_connect: Callable[[websocket.WebSocketClientConnection], None]
 ) -> AsyncIterator[FeedMessage]:
     """Yield the driver's messages. When the connection ends, raise a `ComputeMeshError` with the reason."""
+    drivers = get_drivers(identity)
+    address = await drivers.resolve()
+    ping_interval = FAILOVER_PING_INTERVAL if drivers.has_followers else PING_INTERVAL
     request = httpclient.HTTPRequest(
-        f"{driver_url(identity.driver)}{FEED_PATH}".replace("https", "wss", 1),
+        f"{driver_url(address)}{FEED_PATH}".replace("https", "wss", 1),
         ssl_options=identity.client_context((Role.DRIVER,)),
         connect_timeout=CONNECT_TIMEOUT,
     )
@@ -164,8 +168,8 @@ async def _read_feed(
         connection = await websocket.websocket_connect(
             request,
             compression_options={},
-            ping_interval=PING_INTERVAL,
-            ping_timeout=PING_INTERVAL,
+            ping_interval=ping_interval,
+            ping_timeout=ping_interval,
             max_message_size=MAX_MESSAGE_SIZE,
         )
     except (OSError, httpclient.HTTPError, iostream.StreamClosedError, websocket.WebSocketError) as error:
@@ -176,7 +180,7 @@ async def _read_feed(
             yield decode(text, FeedMessage)
         if connection.close_reason:  # Such as a revoked certificate.
             raise AuthenticationError(connection.close_reason)
-        raise DriverUnreachableError(f"The driver at {identity.driver} closed the connection. It may be restarting.")
+        raise DriverUnreachableError(f"The driver at {address} closed the connection. It may be restarting.")
     finally:
         connection.close()
 
@@ -191,4 +195,5 @@ async def _diagnose_failure(identity: Identity, error: Exception) -> ComputeMesh
             return rejection
     except ComputeMeshError as reason:
         return reason
-    return DriverUnreachableError(f"The driver at {identity.driver} is running, but its feed is unavailable: {error}")
+    address = get_drivers(identity).leader
+    return DriverUnreachableError(f"The driver at {address} is running, but its feed is unavailable: {error}")

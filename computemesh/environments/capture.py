@@ -132,7 +132,7 @@ def upload_wheels(driver: DriverClient, captured: CapturedEnvironment, progress:
         If the driver is unreachable, or the wheels exceed the user's limit.
     """
     sizes = {sha256: file.stat().st_size for sha256, file in captured.wheels.items()}
-    for sha256 in driver.post("/v1/wheels", {"sizes": sizes})["missing"] if sizes else ():
+    for sha256 in driver.post("/v1/wheels", {"sizes": sizes}, idempotent=True)["missing"] if sizes else ():
         file = captured.wheels[sha256]
         progress(f"Uploading {file.name.partition('-')[0]} ({format_size(sizes[sha256])})")
         upload_wheel(driver.identity, sha256, file)

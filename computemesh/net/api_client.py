@@ -1,32 +1,34 @@
 """Synchronous client of the driver's REST API, with enrollment, certificate renewal and driver rediscovery.
 
-Each request opens its own connection and is sent at most once. A client is therefore safe to use from several threads
-and after a fork, and always presents the current certificate.
+Each request opens its own connection. A client is therefore safe to use from several threads and after a fork, and
+always presents the current certificate. `computemesh.net.leader` selects the driver, and decides about retries.
 """
 
 from __future__ import annotations
 
 import hmac
-import http.client
 import json
 import logging
 import platform
 import socket
 import ssl
 import time
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import asdict, dataclass, replace
 from datetime import datetime
+from functools import partial
 from importlib.metadata import version
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 from urllib.parse import quote
 
 from computemesh._version import __version__
-from computemesh.exceptions import AuthenticationError, DriverError, DriverUnreachableError, RequestRejectedError
+from computemesh.exceptions import AuthenticationError, DriverError, DriverUnreachableError, NoLeaderError
 from computemesh.models.clusters import ClusterCredentials, ClusterInfo, ClusterOptions, ClusterRequest
 from computemesh.net import discovery
 from computemesh.net.address import format_address, is_loopback, parse_address
+from computemesh.net.connection import Connection, translate_connection_error
+from computemesh.net.leader import DriverGroup, Effect, get_drivers
 from computemesh.protocol.codec import from_builtins, to_builtins
 from computemesh.security.certificates import (
     MeshSSLContext,
@@ -44,10 +46,15 @@ from computemesh.utils.errors import log_and_suppress
 
 logger = logging.getLogger(__name__)
 
+T = TypeVar("T")
+
 REQUEST_TIMEOUT = 10.0
 REDISCOVERY_COOLDOWN = 30.0
 """Seconds after a failed search for the driver before this process searches again."""
 MAX_PREVIOUS_ADDRESSES = 2
+RECONNECT_DELAY = 1.0
+MAX_EVENTS = 10_000
+"""The most events that a driver sends from its history."""
 
 _new_addresses: dict[tuple[Path, str], str] = {}
 """Rediscovered driver addresses, by identity directory and old address."""
@@ -85,93 +92,18 @@ def local_versions() -> Versions:
     return Versions(__version__, version("distributed"), python, PROTOCOL_VERSION)
 
 
-def translate_connection_error(error: OSError, host: str, port: int) -> DriverError:
-    """Convert a socket or TLS error to a `DriverError` that tells the user what to check."""
-    address = format_address(host, port)
-    if isinstance(error, ssl.SSLCertVerificationError):
-        reason = error.verify_message if getattr(error, "verify_message", "") else str(error)
-        if "not yet valid" in reason:
-            return AuthenticationError(
-                f"The driver's certificate at {address} is not valid yet. Check this machine's clock, which reads "
-                f"{time.strftime('%Y-%m-%d %H:%M:%S')}."
-            )
-        if "expired" in reason:
-            return AuthenticationError(
-                f"A certificate for the connection to {address} has expired ({reason}). If this machine's clock "
-                f"({time.strftime('%Y-%m-%d %H:%M:%S')}) is correct, join or log in again."
-            )
-        return AuthenticationError(
-            f"The server at {address} is not the driver of this mesh: {reason}. Check the address and port."
-        )
-    if isinstance(error, ssl.SSLEOFError | ConnectionResetError):
-        return DriverUnreachableError(
-            f"The driver at {address} cannot be reached: it closed the connection. It may be restarting. If this "
-            "persists, check the port, and computemesh.driver.allowed-networks on the driver."
-        )
-    if isinstance(error, ssl.SSLError):
-        if "ALERT" in str(error.reason or error).upper():  # A TLS alert means that the peer aborted the handshake.
-            return AuthenticationError(
-                f"The driver at {address} rejected this machine's certificate ({error.reason}). It is expired, "
-                "revoked or from another mesh. Join or log in again with a new token."
-            )
-        return DriverUnreachableError(f"The TLS connection to {address} failed ({error.reason}). Check the port.")
-    if isinstance(error, ConnectionRefusedError):
-        return DriverUnreachableError(
-            f"Connection refused by {address}. Check the port, and that `mesh up` is running."
-        )
-    if isinstance(error, socket.gaierror):
-        return DriverUnreachableError(f"Cannot resolve {host!r} ({error.strerror}). Check DNS or use an IP address.")
-    if isinstance(error, TimeoutError):
-        return DriverUnreachableError(f"The request to {address} timed out. Check the driver and any firewall.")
-    return DriverUnreachableError(f"The driver at {address} cannot be reached: {error}")
-
-
-def _open_connection(host: str, port: int, context: ssl.SSLContext, timeout: float) -> http.client.HTTPSConnection:
-    connection = http.client.HTTPSConnection(host, port, context=context, timeout=timeout)
-    try:
-        connection.connect()
-    except OSError as error:
-        connection.close()
-        raise translate_connection_error(error, host, port) from None
-    return connection
-
-
-def _request(connection: http.client.HTTPSConnection, method: str, path: str, body: object = None) -> Any:
+def _request(connection: Connection, method: str, path: str, body: object = None) -> Any:
     """Send one request, close the connection, and return the decoded JSON response."""
-    host, port = connection.host, connection.port
-    try:
-        data = body if isinstance(body, bytes | None) else json.dumps(body).encode()
-        connection.request(method, _quote_path(path), data, {"content-type": "application/json"})
-        response = connection.getresponse()
-        text = response.read()
-    except (http.client.RemoteDisconnected, http.client.IncompleteRead):
-        raise DriverUnreachableError(f"The driver at {host}:{port} closed the connection. Try again.") from None
-    except http.client.HTTPException as error:
-        raise DriverUnreachableError(f"The server at {host}:{port} is not a driver: {error!r}") from None
-    except OSError as error:
-        raise translate_connection_error(error, host, port) from None
-    finally:
-        connection.close()
-    return _parse_response(response.status, text, format_address(host, port))
+    with connection:
+        connection.send(
+            method, _quote_path(path), body if isinstance(body, bytes | None) else json.dumps(body).encode()
+        )
+        return connection.read_json()
 
 
 def _quote_path(path: str) -> str:
     """Percent-encode a path and query, which can contain names typed by the user."""
     return quote(path, safe="/?&=:,%~+")
-
-
-def _parse_response(status: int, text: bytes, address: str) -> Any:
-    try:
-        payload = json.loads(text) if text else None
-    except ValueError:
-        raise DriverUnreachableError(
-            f"The server at {address} is not a driver: its response is not JSON. Check the host and port."
-        ) from None
-    if status >= 400:
-        detail = payload.get("error") if isinstance(payload, dict) else None
-        message = detail or f"The driver at {address} returned HTTP status {status}."
-        raise AuthenticationError(message) if status == 401 else RequestRejectedError(message, status)
-    return payload
 
 
 def fetch_pinned_ca(host: str, port: int, pin: str) -> bytes:
@@ -243,8 +175,11 @@ def enroll(address: str, pin: str, token: str, directory: Path, name: str = "", 
         "time": time.time(),
         "versions": asdict(local_versions()),
     }
-    response = _request(_open_connection(host, port, context, REQUEST_TIMEOUT), "POST", "/v1/enroll", body)
-    identity = Identity(directory, Role(response["role"]), response["name"], format_address(host, port))
+    drivers = DriverGroup(format_address(host, port), lambda: context)
+    response = drivers.call(
+        partial(_request, method="POST", path="/v1/enroll", body=body), Effect.WRITE, REQUEST_TIMEOUT
+    )
+    identity = drivers.apply(Identity(directory, Role(response["role"]), response["name"], format_address(host, port)))
     save_identity(identity, ca_pem, response["certificate"].encode(), key_pem(key))
     return identity
 
@@ -261,7 +196,7 @@ def renew(identity: Identity) -> Identity:
         key = generate_key()
         body = {"request": create_csr(key, identity.name).decode()}
         client = DriverClient(identity)
-        response = client.post("/v1/renew", body)
+        response = client.post("/v1/renew", body, idempotent=True)
         identity = client.identity
         save_identity(identity, identity.authority.read_bytes(), response["certificate"].encode(), key_pem(key))
     return identity
@@ -273,7 +208,8 @@ def export_credentials(identity: Identity) -> tuple[str, datetime]:
     The value has a new key and certificate. The key of `identity` stays on this machine and remains valid.
     """
     key, client = generate_key(), DriverClient(identity)
-    certificate = client.post("/v1/renew", {"request": create_csr(key, identity.name).decode()})["certificate"].encode()
+    body = {"request": create_csr(key, identity.name).decode()}
+    certificate = client.post("/v1/renew", body, idempotent=True)["certificate"].encode()
     return encode_credentials(client.identity, certificate, key_pem(key)), validity_period(certificate)[1]
 
 
@@ -285,43 +221,61 @@ class DriverClient:
     identity : Identity
         The client's credentials and the driver's address.
     timeout : float, default 10
-        Socket timeout in seconds.
+        Socket timeout in seconds. It also limits the wait for a leader, which is at most 15 s.
     rediscover : bool, default True
-        Whether to call `rediscover_driver` if connecting fails. The `identity` attribute then has the new address.
+        Whether to call `rediscover_driver` if no known driver accepts a connection.
     """
 
     def __init__(self, identity: Identity, timeout: float = REQUEST_TIMEOUT, rediscover: bool = True) -> None:
-        self.identity = _with_latest_address(identity) if rediscover else identity
+        self._identity = _with_latest_address(identity) if rediscover else identity
         self._timeout, self._rediscover = timeout, rediscover
 
-    def _connect(self, timeout: float | None) -> http.client.HTTPSConnection:
-        try:
-            return self._connect_directly(timeout)
-        except (DriverUnreachableError, AuthenticationError):
-            identity = rediscover_driver(self.identity) if self._rediscover else None
-            if identity is None:
-                raise
-            self.identity = identity
-            return self._connect_directly(timeout)
+    @property
+    def identity(self) -> Identity:
+        """The client's identity, with the addresses that this process has learned."""
+        return get_drivers(self._identity).apply(self._identity)
 
-    def _connect_directly(self, timeout: float | None) -> http.client.HTTPSConnection:
-        # A new context picks up a renewed certificate, and takes less than a millisecond to create.
-        context = self.identity.client_context((Role.DRIVER,))
-        return _open_connection(
-            *parse_address(self.identity.driver), context, self._timeout if timeout is None else timeout
-        )
+    def _call(self, exchange: Callable[[Connection], T], effect: Effect, timeout: float | None = None) -> T:
+        connected = False
+
+        def run(connection: Connection) -> T:
+            nonlocal connected
+            connected = True
+            connection.set_timeout(self._timeout if timeout is None else timeout)
+            return exchange(connection)
+
+        try:
+            return get_drivers(self._identity).call(run, effect, self._timeout)
+        except (DriverUnreachableError, AuthenticationError) as error:
+            search = self._rediscover and not connected and not isinstance(error, NoLeaderError)
+            if not search or (identity := rediscover_driver(self.identity)) is None:
+                raise
+        self._identity = identity
+        return get_drivers(identity).call(run, effect, self._timeout)
 
     def get(self, path: str) -> Any:
         """Send a GET request and return the decoded response."""
-        return _request(self._connect(None), "GET", path)
+        return self._call(partial(_request, method="GET", path=path), Effect.NONE)
 
-    def post(self, path: str, body: Mapping[str, Any] | bytes | None = None, timeout: float | None = None) -> Any:
-        """Send `body`, which may already be encoded, as JSON in a POST request and return the decoded response."""
-        return _request(self._connect(timeout), "POST", path, body or {})
+    def post(
+        self,
+        path: str,
+        body: Mapping[str, Any] | bytes | None = None,
+        timeout: float | None = None,
+        *,
+        idempotent: bool = False,
+    ) -> Any:
+        """Send `body`, which may already be encoded, as JSON in a POST request and return the decoded response.
+
+        If the leader fails before it responds, only an `idempotent` request is repeated at the next leader. Any other
+        raises `OutcomeUnknownError`.
+        """
+        effect = Effect.IDEMPOTENT_WRITE if idempotent else Effect.WRITE
+        return self._call(partial(_request, method="POST", path=path, body=body or {}), effect, timeout)
 
     def delete(self, path: str) -> Any:
         """Send a DELETE request and return the decoded response."""
-        return _request(self._connect(None), "DELETE", path)
+        return self._call(partial(_request, method="DELETE", path=path), Effect.WRITE)
 
     def status(self) -> DriverStatus:
         """Return the driver's status, including its versions."""
@@ -336,7 +290,7 @@ class DriverClient:
 
         The error has the status 428 if the driver lacks wheels of the environment. Upload them and call this again.
         """
-        return from_builtins(self.post("/v1/clusters", to_builtins(request)), ClusterInfo)
+        return from_builtins(self.post("/v1/clusters", to_builtins(request), idempotent=True), ClusterInfo)
 
     def clusters(self) -> list[ClusterInfo]:
         """Return the caller's clusters, or all clusters for an administrator."""
@@ -348,11 +302,12 @@ class DriverClient:
 
     def cluster_credentials(self, cluster: str) -> ClusterCredentials:
         """Return a new client certificate for one of the caller's own clusters."""
-        return from_builtins(self.post(f"/v1/clusters/{cluster}/credentials"), ClusterCredentials)
+        return from_builtins(self.post(f"/v1/clusters/{cluster}/credentials", idempotent=True), ClusterCredentials)
 
     def configure_cluster(self, cluster: str, options: ClusterOptions) -> ClusterInfo:
         """Replace the options of a cluster."""
-        return from_builtins(self.post(f"/v1/clusters/{cluster}/options", to_builtins(options)), ClusterInfo)
+        path = f"/v1/clusters/{cluster}/options"
+        return from_builtins(self.post(path, to_builtins(options), idempotent=True), ClusterInfo)
 
     def cluster_logs(self, cluster: str, count: int = 200) -> list[str]:
         """Return the last `count` lines that the scheduler and its environment build have logged."""
@@ -367,38 +322,47 @@ class DriverClient:
 
         Without the ID of a `cluster`, the driver searches all clusters that the caller can access.
         """
-        result: dict[str, Any] = self.post("/v1/why", {"key": key, "cluster": cluster})
+        result: dict[str, Any] = self.post("/v1/why", {"key": key, "cluster": cluster}, idempotent=True)
         return result
 
     def sign_in_url(self) -> str:
         """Return a new dashboard URL that signs one browser in, once and within ten minutes."""
-        return str(self.post("/v1/browser")["address"])
+        return str(self.post("/v1/browser", idempotent=True)["address"])
 
     def stream(self, path: str) -> Iterator[dict[str, Any]]:
         """Yield the objects of a JSON Lines response. The end of the stream raises `DriverUnreachableError`."""
-        connection = self._connect(None)
-        if connection.sock is not None:
-            connection.sock.settimeout(None)
-        host, port = connection.host, connection.port
-        try:
-            connection.request("GET", _quote_path(path))
-            response = connection.getresponse()
-            if response.status >= 400:
-                _parse_response(response.status, response.read(), format_address(host, port))  # Raises the error.
-            while line := response.readline():
-                if line.strip():
-                    yield json.loads(line)
-            raise DriverUnreachableError(f"The driver at {host}:{port} stopped or closed the connection. Try again.")
-        except OSError as error:
-            raise translate_connection_error(error, host, port) from None
-        finally:
-            connection.close()
+
+        def start(connection: Connection) -> Connection:
+            connection.send("GET", _quote_path(path))
+            return connection
+
+        with self._call(start, Effect.NONE) as connection:
+            connection.set_timeout(None)
+            yield from (json.loads(line) for line in connection.read_lines() if line.strip())
+        raise DriverUnreachableError(f"The driver at {connection.address} stopped or closed the connection.")
+
+    def follow_events(
+        self, count: int, node: str, on_outage: Callable[[DriverError], None]
+    ) -> Iterator[dict[str, Any]]:
+        """Yield the newest `count` events and then all later ones, also across a restart or a change of the leader."""
+        self.status()  # A driver that is unreachable from the start is reported at once.
+        last, reported = 0, None
+        while True:
+            try:
+                for event in self.stream(f"/v1/events?follow=1&node={node}&count={count}&after={last}"):
+                    last, count = event["sequence"], MAX_EVENTS
+                    yield event
+            except DriverUnreachableError as error:
+                if reported != last:
+                    reported = last
+                    on_outage(error)
+                time.sleep(RECONNECT_DELAY)
 
 
 def with_driver_address(identity: Identity, address: str) -> Identity:
-    """Return a copy of `identity` with a different driver address."""
+    """Return a copy of `identity` with a different driver address, which is tried first."""
     host, port = parse_address(address)
-    return replace(identity, driver=format_address(host, port))
+    return replace(identity, driver=format_address(host, port), leader="")
 
 
 def rediscover_driver(identity: Identity) -> Identity | None:
@@ -436,7 +400,10 @@ def _find_driver(identity: Identity) -> str | None:
             continue
         tried.add(address)
         try:
-            DriverClient(with_driver_address(identity, address), discovery.PROBE_TIMEOUT, rediscover=False).status()
+            with Connection(address, identity.client_context((Role.DRIVER,)), discovery.PROBE_TIMEOUT) as connection:
+                connection.send("GET", "/v1/status")
+        except NoLeaderError:
+            return address
         except DriverError as error:
             logger.info("Skipping driver candidate %s: %s", address, error)
         else:
@@ -450,4 +417,4 @@ def _with_latest_address(identity: Identity) -> Identity:
     if address is None or identity.address_overridden:
         return identity
     previous = [old for old in (identity.driver, *identity.previous_addresses) if old != address]
-    return replace(identity, driver=address, previous_addresses=tuple(previous[:MAX_PREVIOUS_ADDRESSES]))
+    return replace(identity, driver=address, leader="", previous_addresses=tuple(previous[:MAX_PREVIOUS_ADDRESSES]))

@@ -11,7 +11,7 @@ from urllib.parse import quote
 
 import msgspec
 
-from computemesh.exceptions import DriverError, DriverUnreachableError, InvalidJobError
+from computemesh.exceptions import DriverError, DriverUnreachableError, InvalidJobError, OutcomeUnknownError
 from computemesh.models.batch import (
     MAX_REQUEST_SIZE,
     CancelSummary,
@@ -37,7 +37,7 @@ T = TypeVar("T")
 SUBMIT_TIMEOUT = 120.0
 """Seconds to wait for the driver to store a job."""
 RETRY_PERIOD, RETRY_DELAY = 30.0, 1.0
-"""Seconds for which, and between which, an interrupted submission is repeated."""
+"""Seconds for which, and between which, an interrupted submission or grant is repeated."""
 
 
 class JobClient:
@@ -73,7 +73,6 @@ class JobClient:
             If the request is invalid.
         """
         validate_request(request)
-        self.driver.status()  # An unreachable driver is reported at once. Only an interrupted request is repeated.
         key = request.idempotency_key or secrets.token_hex(16)
         body = msgspec.json.encode(msgspec.structs.replace(request, idempotency_key=key))
         if len(body) > MAX_REQUEST_SIZE:
@@ -87,15 +86,21 @@ class JobClient:
         return submission.job
 
     def _post_job(self, body: bytes, key: str) -> Submission:
-        deadline = time.monotonic() + RETRY_PERIOD
+        advice = f"The job may have been stored. Submit it again with --idempotency-key {key}."
+        return self._post_once("/v1/jobs", body, Submission, advice)
+
+    def _post_once(self, path: str, body: bytes, response_type: type[T], advice: str) -> T:
+        """Send a request that has an idempotency key. If it is interrupted, also wait for a driver to restart."""
+        deadline = None
         while True:
             try:
-                return from_builtins(self.driver.post("/v1/jobs", body, SUBMIT_TIMEOUT), Submission)
+                return from_builtins(self.driver.post(path, body, SUBMIT_TIMEOUT, idempotent=True), response_type)
             except DriverUnreachableError as error:
-                if time.monotonic() > deadline:
-                    raise DriverUnreachableError(
-                        f"{error} The job may have been stored. Submit it again with --idempotency-key {key}."
-                    ) from None
+                if deadline is None and not isinstance(error, OutcomeUnknownError):
+                    raise
+                deadline = deadline or time.monotonic() + RETRY_PERIOD
+                if time.monotonic() >= deadline:
+                    raise OutcomeUnknownError(f"{error.__cause__ or error} {advice}") from None
             time.sleep(RETRY_DELAY)
 
     def upload_input(self, file: JobFile, source: Path, progress: Callable[[int], None] = lambda size: None) -> None:
@@ -163,15 +168,20 @@ class JobClient:
             f"/v1/credits/history?count={count}&before={before}&user={quote(user, safe='')}", list[Transfer]
         )
 
-    def grant_credits(self, user: str, amount: int, note: str = "") -> CreditAccount:
-        """Add credits to a user's balance, or withdraw them. Requires an administrator."""
-        body = {"user": user, "amount": amount, "note": note}
-        return from_builtins(self.driver.post("/v1/credits/grants", body), CreditAccount)
+    def grant_credits(self, user: str, amount: int, note: str = "", idempotency_key: str = "") -> CreditAccount:
+        """Add credits to a user's balance, or withdraw them. Requires an administrator.
+
+        Without an idempotency key, the request gets a random one. A lost response then cannot cause a second grant.
+        """
+        key = idempotency_key or secrets.token_hex(16)
+        body = msgspec.json.encode({"user": user, "amount": amount, "note": note, "idempotency_key": key})
+        advice = f"The credits may have been granted. Repeat the command with --idempotency-key {key}."
+        return self._post_once("/v1/credits/grants", body, CreditAccount, advice)
 
     def configure_credits(self, enabled: bool, price: int | None = None, payout: int | None = None) -> CreditSettings:
         """Enable or disable credits. None keeps a price. Requires an administrator."""
         body = {"enabled": enabled, "price": price, "payout": payout}
-        return from_builtins(self.driver.post("/v1/credits/settings", body), CreditSettings)
+        return from_builtins(self.driver.post("/v1/credits/settings", body, idempotent=True), CreditSettings)
 
     def _get(self, path: str, response_type: type[T]) -> T:
         return from_builtins(self.driver.get(path), response_type)

@@ -3,18 +3,13 @@
 from __future__ import annotations
 
 import hashlib
-import http.client
-import json
-import ssl
 from collections.abc import Callable, Generator, Iterator
-from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO
 
-from computemesh.exceptions import DriverError, DriverUnreachableError, RequestRejectedError
-from computemesh.net.address import parse_address
-from computemesh.net.api_client import translate_connection_error
-from computemesh.security.certificates import Role
+from computemesh.exceptions import DriverError
+from computemesh.net.connection import Connection
+from computemesh.net.leader import Effect, get_drivers
 from computemesh.security.credentials import Identity
 
 CHUNK_SIZE = 2**18
@@ -27,23 +22,30 @@ def upload_file(
 ) -> None:
     """Send `size` bytes of `file` in a PUT request. `progress` receives the size of each part, and may block.
 
+    If the transfer starts again at a new leader, `progress` receives the negative sum of the earlier parts.
+
     Raises
     ------
     DriverError
         If the driver is unreachable or refuses the file, or if the file has become shorter.
     """
+    start, counter = file.tell(), _Counter(progress)
 
     def read_chunks() -> Iterator[bytes]:
-        remaining = size
-        while remaining:
+        while remaining := size - counter.total:
             if not (chunk := file.read(min(remaining, CHUNK_SIZE))):
                 raise DriverError("A file became shorter during its upload. Try again.")
-            remaining -= len(chunk)
             yield chunk
-            progress(len(chunk))
+            counter.add(len(chunk))
 
-    with _request(identity, "PUT", path, read_chunks(), size):
-        pass
+    def upload(connection: Connection) -> None:
+        counter.reset()
+        file.seek(start)
+        with connection:
+            connection.send("PUT", path, read_chunks(), size)
+
+    # Files are stored by their digest, so an upload can always be repeated.
+    get_drivers(identity).call(upload, Effect.NONE, TIMEOUT)
 
 
 def download_file(
@@ -56,17 +58,26 @@ def download_file(
     DriverError
         If the driver is unreachable or refuses the request, or if the digest is wrong.
     """
-    digest = hashlib.sha256()
-    with _request(identity, "GET", path) as response, destination.open("wb") as file:
-        while chunk := response.read(CHUNK_SIZE):
-            digest.update(chunk)
-            file.write(chunk)
-            progress(len(chunk))
-        interrupted = bool(response.length)
-    if digest.hexdigest() != sha256:
+    counter = _Counter(progress)
+
+    def download(connection: Connection) -> str:
+        counter.reset()
+        digest = hashlib.sha256()
+        connection.send("GET", path)
+        try:
+            with connection, destination.open("wb") as file:
+                while chunk := connection.read(CHUNK_SIZE):
+                    digest.update(chunk)
+                    file.write(chunk)
+                    counter.add(len(chunk))
+        except DriverError:
+            destination.unlink()
+            raise
+        return digest.hexdigest()
+
+    if get_drivers(identity).call(download, Effect.NONE, TIMEOUT) != sha256:
         destination.unlink()
-        error = DriverUnreachableError if interrupted else DriverError
-        raise error(f"The download of {destination.name} is incomplete or damaged. Try again.")
+        raise DriverError(f"The download of {destination.name} is incomplete or damaged. Try again.")
 
 
 def stream_lines(identity: Identity, path: str, body: bytes) -> Generator[bytes]:
@@ -77,39 +88,25 @@ def stream_lines(identity: Identity, path: str, body: bytes) -> Generator[bytes]
     DriverError
         If the driver is unreachable, refuses the request, or sends nothing for `TIMEOUT` seconds.
     """
-    with _request(identity, "POST", path, body, len(body)) as response:
-        yield from response
+
+    def start(connection: Connection) -> Connection:
+        connection.send("POST", path, body)
+        return connection
+
+    with get_drivers(identity).call(start, Effect.WRITE, TIMEOUT) as connection:
+        yield from connection.read_lines()
 
 
-@contextmanager
-def _request(
-    identity: Identity, method: str, path: str, body: Iterator[bytes] | bytes | None = None, size: int = 0
-) -> Iterator[http.client.HTTPResponse]:
-    host, port = parse_address(identity.driver)
-    context = identity.client_context((Role.DRIVER,))
-    connection = http.client.HTTPSConnection(host, port, context=context, timeout=TIMEOUT, blocksize=CHUNK_SIZE)
-    try:
-        try:
-            connection.connect()
-            # The driver closes the connection if it refuses an upload. Its response says why.
-            with suppress(BrokenPipeError, ConnectionResetError, ssl.SSLEOFError):
-                connection.request(method, path, body, {"content-length": str(size)})
-            response = connection.getresponse()
-        except OSError as error:
-            raise translate_connection_error(error, host, port) from None
-        if response.status >= 400:
-            raise RequestRejectedError(_read_error(response), response.status)
-        yield response
-    except (http.client.HTTPException, ConnectionError, TimeoutError, ssl.SSLError) as error:
-        if isinstance(error, DriverError):
-            raise
-        raise DriverUnreachableError(f"The transfer from or to {host}:{port} failed: {error!r}") from None
-    finally:
-        connection.close()
+class _Counter:
+    """Counts the bytes of a transfer, and reports each change."""
 
+    def __init__(self, progress: Callable[[int], None]) -> None:
+        self._progress, self.total = progress, 0
 
-def _read_error(response: http.client.HTTPResponse) -> str:
-    try:
-        return str(json.loads(response.read())["error"])
-    except (ValueError, KeyError, TypeError):
-        return f"The driver returned HTTP status {response.status}."
+    def add(self, size: int) -> None:
+        self.total += size
+        self._progress(size)
+
+    def reset(self) -> None:
+        if self.total:
+            self.add(-self.total)

@@ -60,6 +60,10 @@ class Identity:
     """Former addresses of the driver. They may work again after this machine changes networks."""
     address_overridden: bool = False
     """Whether `driver` comes from the environment. Such an address is neither saved nor rediscovered."""
+    drivers: tuple[str, ...] = ()
+    """The addresses of all drivers, if the mesh has a shared state store. See `computemesh.net.leader`."""
+    leader: str = ""
+    """The address of the last known leader, if it differs from `driver`."""
 
     @property
     def authority(self) -> Path:
@@ -134,6 +138,8 @@ def save_identity_metadata(identity: Identity) -> None:
     metadata: dict[str, object] = {"role": identity.role, "name": identity.name, "driver": identity.driver}
     if identity.previous_addresses:
         metadata["previous_addresses"] = identity.previous_addresses
+    if identity.drivers:
+        metadata |= {"drivers": identity.drivers, "leader": identity.leader}
     write_private(identity.directory / "identity.json", json.dumps(metadata).encode())
 
 
@@ -156,6 +162,8 @@ def load_identity(directory: Path) -> Identity:
             str(metadata["name"]),
             str(metadata["driver"]),
             tuple(str(address) for address in metadata.get("previous_addresses", ())),
+            drivers=tuple(str(address) for address in metadata.get("drivers", ())),
+            leader=str(metadata.get("leader", "")),
         )
     except FileNotFoundError:
         raise NotConnectedError(f"No mesh credentials found in {directory}. Run `mesh join` or `mesh login`.") from None
@@ -192,7 +200,7 @@ def find_identity(home: str | os.PathLike[str] | None = None, *, prefer_admin: b
     if address.startswith(EXPORT_PREFIX):
         raise ConfigurationError(f"{ADDRESS_VARIABLE} contains credentials. Put them in {CREDENTIALS_VARIABLE}.")
     try:
-        return replace(identity, driver=format_address(*parse_address(address)), address_overridden=True)
+        return replace(identity, driver=format_address(*parse_address(address)), leader="", address_overridden=True)
     except DriverError as error:
         raise ConfigurationError(f"Cannot use {ADDRESS_VARIABLE}. {error}") from None
 
@@ -223,7 +231,13 @@ def _find_saved_identity(path: str | os.PathLike[str] | None, prefer_admin: bool
 def encode_credentials(identity: Identity, certificate: bytes, key: bytes) -> str:
     """Return the value of ``$COMPUTEMESH_CREDENTIALS`` for a PEM certificate and key of the user `identity`."""
     files = (identity.authority.read_bytes(), certificate, key)
-    fields = [identity.role, identity.name, identity.driver, *(content.decode() for content in files)]
+    fields = [
+        identity.role,
+        identity.name,
+        identity.driver,
+        *(content.decode() for content in files),
+        *identity.drivers,
+    ]
     # The checksum of zlib detects a damaged copy.
     return EXPORT_PREFIX + base64.urlsafe_b64encode(zlib.compress(json.dumps(fields).encode())).decode()
 
@@ -234,13 +248,13 @@ def _load_exported_identity(secret: str, _pid: int) -> Identity:
     advice = "Set it to the complete output of `mesh credentials export`."
     try:
         fields = json.loads(zlib.decompress(base64.urlsafe_b64decode(secret.removeprefix(EXPORT_PREFIX))))
-        role, name, driver, authority, certificate, key = map(str, fields)
+        role, name, driver, authority, certificate, key, *drivers = map(str, fields)
         role, (_, expires) = Role(role), validity_period(certificate.encode())
     except (ValueError, TypeError, zlib.error):
         raise ConfigurationError(f"{CREDENTIALS_VARIABLE} is invalid ({len(secret)} characters). {advice}") from None
     if expires.timestamp() < time.time():
         raise ConfigurationError(f"{CREDENTIALS_VARIABLE} expired on {expires:%Y-%m-%d %H:%M} UTC. {advice}")
-    identity = Identity(_create_temporary_directory(), role, name, driver)
+    identity = Identity(_create_temporary_directory(), role, name, driver, drivers=tuple(drivers))
     save_identity(identity, authority.encode(), certificate.encode(), key.encode())
     return identity
 

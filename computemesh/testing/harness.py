@@ -3,20 +3,22 @@
 from __future__ import annotations
 
 import contextlib
-import http.client
 import json
 import subprocess
 import sys
 import threading
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import psutil
 
+from computemesh.exceptions import DriverError
 from computemesh.net.address import DEFAULT_PORT
 from computemesh.net.api_client import DriverClient, DriverStatus, enroll
+from computemesh.net.connection import Connection
+from computemesh.net.leader import Effect
 from computemesh.security.credentials import Identity, load_identity
 from computemesh.testing.processes import ProcessGroup, command_line
 from computemesh.testing.waiting import DEFAULT_TIMEOUT, wait_for
@@ -25,6 +27,8 @@ if TYPE_CHECKING:
     from distributed import Client
 
     from computemesh.testing.network import Host
+
+T = TypeVar("T")
 
 DRIVER = "driver"
 """Name of the driver's process."""
@@ -262,26 +266,24 @@ class _PollingClient(DriverClient):
         super().__init__(identity, timeout=30, rediscover=False)
         self._group = group
         self._lock = threading.RLock()
-        self._connection: http.client.HTTPSConnection | None = None
+        self._connection: Connection | None = None
 
-    def _connect(self, timeout: float | None) -> http.client.HTTPSConnection:
-        return self._group.call_on(DRIVER, partial(super()._connect, timeout))
+    def _call(self, exchange: Callable[[Connection], T], effect: Effect, timeout: float | None = None) -> T:
+        return self._group.call_on(DRIVER, partial(super()._call, exchange, effect, timeout))
 
     def get(self, path: str) -> Any:
+        def read(connection: Connection) -> Any:
+            self._connection = connection
+            connection.send("GET", path)
+            return connection.read_json()
+
         with self._lock:
-            if self._connection is None:
-                self._connection = self._connect(None)
-            try:
-                self._connection.request("GET", path)
-                response = self._connection.getresponse()
-                body = response.read()
-                if response.status == 200:
-                    return json.loads(body)
-            except (OSError, http.client.HTTPException):
-                pass
-            self.close()
-        # The connection may be stale. A new one gives the answer or the error that any other client gets.
-        return super().get(path)
+            if self._connection is not None:
+                try:
+                    return read(self._connection)
+                except DriverError:  # The connection may be stale. A new one gives the error that any client gets.
+                    self.close()
+            return self._call(read, Effect.NONE)
 
     def close(self) -> None:
         with self._lock:

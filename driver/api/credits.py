@@ -24,6 +24,8 @@ class GrantRequest(Struct):
     user: NonEmpty
     amount: int
     note: Annotated[str, Meta(max_length=200)] = ""
+    idempotency_key: Annotated[str, Meta(max_length=200)] = ""
+    """A repeated request with the same key changes nothing."""
 
 
 class CreditSettingsRequest(Struct):
@@ -68,7 +70,7 @@ class CreditGrantsHandler(ApiHandler):
     @operation()
     async def post(self, *, body: GrantRequest) -> CreditAccount:
         """Change a user's balance."""
-        return await self.jobs.grant_credits(body.user, body.amount, body.note)
+        return await self.jobs.grant_credits(body.user, body.amount, body.note, body.idempotency_key)
 
 
 class CreditSettingsHandler(ApiHandler):

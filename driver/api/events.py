@@ -37,12 +37,15 @@ class EventsHandler(ApiHandler):
     _streaming = False
 
     @operation(response=list[dict[str, Any]], produces=(JSON_LINES,))
-    async def get(self, *, node: str = "", count: Count = 100, follow: bool = False) -> None:
-        """List the newest events. With ``follow=1``, stream them and all later events as JSON lines."""
+    async def get(self, *, node: str = "", count: Count = 100, after: NonNegative = 0, follow: bool = False) -> None:
+        """List the newest events whose sequence number exceeds ``after``.
+
+        With ``follow=1``, stream them and all later events as JSON lines.
+        """
         if follow:
-            await self._stream(count, node)
+            await self._stream(count, node, after)
         else:
-            self.write_json(await _search(self, count, RecordFilter(node=node)))
+            self.write_json(await _search(self, count, RecordFilter(node=node, after=after)))
 
     def on_connection_close(self) -> None:
         """Stop streaming when the client disconnects."""
@@ -50,7 +53,7 @@ class EventsHandler(ApiHandler):
             self._streaming = False
             self._wakeup.set()
 
-    async def _stream(self, count: int, node: str) -> None:
+    async def _stream(self, count: int, node: str, after: int) -> None:
         backlog: list[JournalRecord] = []
 
         def on_record(record: JournalRecord) -> None:
@@ -70,7 +73,7 @@ class EventsHandler(ApiHandler):
         unsubscribe = self.events.subscribe(on_record)
         try:
             # Records that are written during the query arrive through the subscription.
-            history = RecordFilter(node=node, before=self.events.last_sequence + 1)
+            history = RecordFilter(node=node, after=after, before=self.events.last_sequence + 1)
             for event in await _search(self, count, history):
                 self.write(json.dumps(event) + "\n")
             while self._streaming:

@@ -525,8 +525,11 @@ def events(follow: bool, count: int, node: str, as_json: bool, home: Path | None
     from computemesh.driver.cli.tables import format_event
 
     client = connect(home)
-    query = f"/v1/events?count={count}&node={node}"
-    records = client.stream(query + "&follow=1") if follow else client.get(query)
+    records = (
+        client.follow_events(count, node, lambda error: click.echo(f"Waiting for the driver. {error}", err=True))
+        if follow
+        else client.get(f"/v1/events?count={count}&node={node}")
+    )
     with contextlib.suppress(KeyboardInterrupt):
         for event in records:
             click.echo(json.dumps(event) if as_json else format_event(event))

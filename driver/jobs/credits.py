@@ -46,16 +46,28 @@ def set_settings(connection: sa.Connection, settings: CreditSettings) -> None:
     upsert(connection, credit_settings, [row])
 
 
-def grant(connection: sa.Connection, user: str, amount: int, note: str = "") -> None:
-    """Add credits to a user's balance, or withdraw them if `amount` is negative."""
+def grant(connection: sa.Connection, user: str, amount: int, note: str = "", key: str = "") -> bool:
+    """Add credits to a user's balance, or withdraw them if `amount` is negative.
+
+    Return False, and change nothing, if this grant was already made with the idempotency key `key`.
+    """
+    query = sa.select(credit_transfers).where(credit_transfers.c.idempotency_key == key)
+    if key and (row := connection.execute(query).first()) is not None:
+        stored = (row.destination, row.amount) if row.source == ISSUER_ACCOUNT else (row.source, -row.amount)
+        if stored != (user, amount):
+            raise RequestRejectedError(
+                f"The idempotency key {key!r} belongs to a grant of {stored[1]} to {stored[0]}. Use another key.", 409
+            )
+        return False
     if not 0 < abs(amount) <= MAX_AMOUNT:
         raise RequestRejectedError(f"Invalid amount {amount}. Use a whole number other than 0, up to {MAX_AMOUNT}.")
     if amount > 0:
-        _transfer(connection, TransferKind.GRANT, ISSUER_ACCOUNT, user, amount, note=note)
+        _transfer(connection, TransferKind.GRANT, ISSUER_ACCOUNT, user, amount, note=note, key=key)
     elif (balance := get_account(connection, user).balance) < -amount:
         raise RequestRejectedError(f"Cannot withdraw {-amount} credits: {user} has {balance}. Use a lower amount.", 409)
     else:
-        _transfer(connection, TransferKind.GRANT, user, ISSUER_ACCOUNT, -amount, note=note)
+        _transfer(connection, TransferKind.GRANT, user, ISSUER_ACCOUNT, -amount, note=note, key=key)
+    return True
 
 
 def quote(connection: sa.Connection, user: str, tasks: int) -> CreditSettings:
@@ -139,11 +151,14 @@ def _transfer(
     job: str = "",
     task: int | None = None,
     note: str = "",
+    key: str = "",
 ) -> None:
     if not amount:
         return
     entry = {"kind": kind, "source": source, "destination": destination, "amount": amount, "job": job, "task": task}
-    connection.execute(credit_transfers.insert(), {**entry, "time": time.time(), "note": note})
+    connection.execute(
+        credit_transfers.insert(), {**entry, "time": time.time(), "note": note, "idempotency_key": key or None}
+    )
     paid = amount if kind in _PAYMENTS else 0
     changes = [
         {"name": source, "balance": -amount, "spent": paid, "earned": 0},

@@ -228,18 +228,19 @@ class JobService:
         self._events.record("credits-configured", text if enabled else "Credits are disabled")
         return settings
 
-    async def grant_credits(self, user: str, amount: int, note: str) -> CreditAccount:
-        """Add credits to the balance of a user, or withdraw them."""
+    async def grant_credits(self, user: str, amount: int, note: str, key: str = "") -> CreditAccount:
+        """Add credits to the balance of a user, or withdraw them. A repeated idempotency `key` changes nothing."""
         is_member = self._events.state.get_role(user, time.time()) in (Role.USER, Role.ADMIN)
 
-        def change(transaction: Transaction) -> CreditAccount:
+        def change(transaction: Transaction) -> tuple[bool, CreditAccount]:
             if not is_member and (user.startswith("@") or not ledger.list_accounts(transaction.connection, user)):
                 raise RequestRejectedError(f"No user is named {user!r:.100}. The user must log in first.", 404)
-            ledger.grant(transaction.connection, user, amount, note)
-            return ledger.get_account(transaction.connection, user)
+            granted = ledger.grant(transaction.connection, user, amount, note, key)
+            return granted, ledger.get_account(transaction.connection, user)
 
-        account = await self.dispatcher.update(change)
-        self._events.record("credits-granted", f"{user} was granted {amount} credits", account=user, user=user)
+        granted, account = await self.dispatcher.update(change)
+        if granted:
+            self._events.record("credits-granted", f"{user} was granted {amount} credits", account=user, user=user)
         return account
 
     def check_available(self, user: str, spec: JobSpec) -> None:

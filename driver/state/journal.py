@@ -46,6 +46,8 @@ class RecordFilter:
     """Earliest time, in seconds since the epoch."""
     before: int = 0
     """Exclusive upper limit of the sequence number."""
+    after: int = 0
+    """Exclusive lower limit of the sequence number."""
     audit: bool = False
     """Whether to include the `AUDIT_ONLY_KINDS`."""
 
@@ -175,6 +177,8 @@ class Journal:
             query = query.where(columns.kind.not_in(AUDIT_ONLY_KINDS))
         if selection.since:
             query = query.where(columns.time >= selection.since)
+        if selection.after:
+            query = query.where(columns.sequence > selection.after)
         if selection.before:
             query = query.where(columns.sequence < selection.before)
         with self.store.read() as connection, connection.execute(query) as result:

@@ -217,6 +217,8 @@ credit_transfers = Table(
     Column("job", Text, nullable=False),
     Column("task", Integer),
     Column("note", Text, nullable=False),
+    Column("idempotency_key", Text),  # of a grant
+    Index("credit_transfers_by_key", "idempotency_key", unique=True),
     Index("credit_transfers_by_source", "source", "sequence"),
     Index("credit_transfers_by_destination", "destination", "sequence"),
 )

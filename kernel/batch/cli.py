@@ -536,10 +536,11 @@ def history(user: str, count: int, before: int | None, as_json: bool, home: Path
 @click.argument("user")
 @click.argument("amount", type=int)
 @click.option("--note", default="", help="A reason, which the history shows.")
+@click.option("--idempotency-key", default="", metavar="KEY", help="Repeating a grant with KEY changes nothing.")
 @with_home
-def grant(user: str, amount: int, note: str, home: Path | None) -> None:
+def grant(user: str, amount: int, note: str, idempotency_key: str, home: Path | None) -> None:
     """Add AMOUNT to the balance of USER. A negative amount withdraws credits. Requires an administrator."""
-    account = connect(home, prefer_admin=True).grant_credits(user, amount, note)
+    account = connect(home, prefer_admin=True).grant_credits(user, amount, note, idempotency_key)
     click.echo(f"{account.name} has a balance of {format_count(account.balance, 'credit')}.")
 
 

@@ -161,7 +161,7 @@ def _load_environment(client: JobClient, name: str) -> EnvironmentSpec:
     from computemesh.models.libraries import NamedEnvironment
 
     try:
-        response = client.driver.post(f"/v1/environments/{quote(name, safe='')}/use")
+        response = client.driver.post(f"/v1/environments/{quote(name, safe='')}/use", idempotent=True)
     except RequestRejectedError as error:
         if error.status != 404:
             raise

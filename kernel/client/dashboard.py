@@ -11,6 +11,7 @@ from dask.utils import format_bytes
 from computemesh.exceptions import DriverError
 from computemesh.net.address import driver_url
 from computemesh.net.api_client import DriverClient
+from computemesh.net.leader import get_drivers
 from computemesh.security.credentials import Identity
 from computemesh.utils.errors import log_and_suppress
 
@@ -19,7 +20,7 @@ def dashboard_url(identity: Identity) -> str:
     """Return the dashboard's URL, which contains no secret. Use the default URL if the driver is unreachable."""
     with log_and_suppress(DriverError, OSError):  # OSError: a closed `LocalMesh` has removed the certificate.
         return str(DriverClient(identity, timeout=2).get("/v1/browser")["address"])
-    return f"{driver_url(identity.driver)}/ui/"
+    return f"{driver_url(get_drivers(identity).leader)}/ui/"
 
 
 def client_html(user: str, cluster: str, status: str, url: str, info: Mapping[str, Any]) -> str:

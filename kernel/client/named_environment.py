@@ -27,7 +27,9 @@ def load_named_environment(driver: DriverClient, name: str) -> EnvironmentSpec:
     ConfigurationError
         If it has another Python version.
     """
-    spec = from_builtins(driver.post(f"/v1/environments/{quote(name, safe='')}/use"), NamedEnvironment).spec
+    spec = from_builtins(
+        driver.post(f"/v1/environments/{quote(name, safe='')}/use", idempotent=True), NamedEnvironment
+    ).spec
     installed = {key: item.version for key, item in find_distributions(sys.path).items() if key in KEY_PACKAGES}
     if warning := compare_environment(name, spec, get_python_version(), installed):
         print(warning, file=sys.stderr)

@@ -114,7 +114,7 @@ class DriverTransfers:
         cancelled = threading.Event()
 
         def pace(size: int) -> None:
-            delay = self.reserve_bandwidth(size)
+            delay = self.reserve_bandwidth(max(size, 0))
             while not cancelled.wait(delay):
                 if self._resources.enabled.is_set():
                     return

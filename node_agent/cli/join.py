@@ -282,7 +282,8 @@ def load_or_enroll(options: JoinOptions, directory: Path) -> Identity:
                 "was found among the Tailscale peers" if options.tailscale else "was found on the local network",
             )
         except RequestRejectedError as error:
-            if stored is None or (options.host and parse_address(stored.driver) != parse_address(options.host)):
+            known = () if stored is None else map(parse_address, (stored.driver, *stored.drivers))
+            if stored is None or (options.host and parse_address(options.host) not in known):
                 raise
             # Running the same join command again must work, although its token is used up.
             logger.warning("Ignoring the token because this machine is already enrolled as %s: %s", stored.name, error)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import http.client
 import json
 import time
 from collections import deque
@@ -14,15 +13,32 @@ import msgspec
 from tornado.httpclient import HTTPClientError, HTTPRequest
 from tornado.websocket import WebSocketClientConnection, WebSocketClosedError, WebSocketError, websocket_connect
 
-from computemesh.exceptions import AuthenticationError, DriverError, DriverUnreachableError, RequestRejectedError
+from computemesh.exceptions import (
+    AuthenticationError,
+    DriverError,
+    DriverUnreachableError,
+    NoLeaderError,
+    RequestRejectedError,
+)
 from computemesh.models.node import NodeInfo, Sample
 from computemesh.net.address import format_address, parse_address
-from computemesh.net.api_client import translate_connection_error
-from computemesh.protocol.agent import DriverToAgent, Heartbeat, HeartbeatAck, Hello, Leave, Leaving, Welcome
+from computemesh.net.connection import Connection, translate_connection_error
+from computemesh.net.leader import STALL_TIME, Effect, get_drivers
+from computemesh.protocol.agent import (
+    DriversUpdate,
+    DriverToAgent,
+    Heartbeat,
+    HeartbeatAck,
+    Hello,
+    Leave,
+    Leaving,
+    Welcome,
+)
 from computemesh.protocol.base import Message, NodeEvent
 from computemesh.protocol.codec import decode_known, encode
 from computemesh.security.certificates import Role
 from computemesh.security.credentials import Identity
+from computemesh.utils.concurrency import run_in_daemon_thread
 from computemesh.utils.errors import log_and_suppress
 
 REJECTED_CLOSE_CODE = 4403
@@ -57,7 +73,11 @@ class DriverWebSocket:
         on_persisted: Callable[[int], None] = lambda sequence: None,
     ) -> None:
         self._identity = identity
+        self.address = get_drivers(identity).leader
+        """The driver of the current or last connection."""
         self._hello = hello
+        self._lease_expired = False
+        self._successor_search: asyncio.Task[None] | None = None
         self._make_heartbeat = make_heartbeat
         self._on_message = on_message
         self._on_round_trip = on_round_trip
@@ -89,14 +109,15 @@ class DriverWebSocket:
             If the connection fails or `disconnect` is called.
         """
         self._disconnect_requested.clear()
-        self._running = True
+        self._running, self._lease_expired = True, False
+        self.address = get_drivers(self._identity).leader
         communication = asyncio.create_task(self._communicate())
         disconnect = asyncio.create_task(self._disconnect_requested.wait())
         try:
             await asyncio.wait({communication, disconnect}, return_when=asyncio.FIRST_COMPLETED)
             if communication.done():
                 communication.result()
-            raise DriverUnreachableError(f"Reconnecting to the driver at {self._identity.driver}.")
+            raise DriverUnreachableError(f"Reconnecting to the driver at {self.address}.")
         finally:
             communication.cancel()
             disconnect.cancel()
@@ -104,7 +125,7 @@ class DriverWebSocket:
             self._running = False
 
     async def _communicate(self) -> None:
-        host, port = parse_address(self._identity.driver)
+        host, port = parse_address(self.address)
         self._socket = await _connect(self._identity, host, port)
         try:
             if self._socket.protocol is not None:
@@ -130,6 +151,8 @@ class DriverWebSocket:
         except WebSocketClosedError:
             raise self._make_close_error() from None
         finally:
+            if self._successor_search is not None:
+                self._successor_search.cancel()
             self._welcomed.clear()
             self._socket.close()
             self._socket = None
@@ -222,9 +245,9 @@ class DriverWebSocket:
         reason = self._socket.close_reason if self._socket is not None else None
         if code == REJECTED_CLOSE_CODE:
             return RequestRejectedError(
-                f"The driver at {self._identity.driver} rejected this node: {reason or 'no reason given'}", 403
+                f"The driver at {self.address} rejected this node: {reason or 'no reason given'}", 403
             )
-        return DriverUnreachableError(f"Lost the connection to the driver at {self._identity.driver}.")
+        return DriverUnreachableError(f"Lost the connection to the driver at {self.address}.")
 
     def _handle_message(self, message: Message | None) -> None:
         if message is None:
@@ -238,11 +261,29 @@ class DriverWebSocket:
             if message.sequence > self._sync_sequence:
                 self._acknowledged.set()
             return
+        if isinstance(message, DriversUpdate):
+            get_drivers(self._identity).set_addresses(message.addresses)
+            self._lease_expired = message.lease_expired
+            return
         if isinstance(message, Welcome):
             self._heartbeat_interval = message.heartbeat_interval
         if isinstance(message, Leave):
             raise RequestRejectedError(f"The driver removed this node: {message.reason}", 403)
         self._on_message(message)
+
+    def _is_leader_suspected(self) -> bool:
+        cutoff = time.monotonic() - STALL_TIME
+        return self._lease_expired or any(sent < cutoff for sent in tuple(self._send_times.values()))
+
+    async def _follow_successor(self) -> None:
+        """Disconnect if another driver becomes the leader. Until then, work continues with this one."""
+        drivers, socket = get_drivers(self._identity), self._socket
+
+        def is_cancelled() -> bool:
+            return self._socket is not socket or not self._is_leader_suspected()
+
+        if await run_in_daemon_thread(lambda: drivers.find_successor(self.address, is_cancelled)):
+            self.disconnect()
 
     async def _read_loop(self) -> None:
         while True:
@@ -259,7 +300,10 @@ class DriverWebSocket:
             # Heartbeats can be sent in bursts, so recent ones do not count as missed.
             cutoff = time.monotonic() - self._heartbeat_interval / 2
             if sum(sent < cutoff for sent in self._send_times.values()) > MAX_MISSED_ACKS:
-                raise DriverUnreachableError(f"The driver at {self._identity.driver} has stopped responding.")
+                raise DriverUnreachableError(f"The driver at {self.address} has stopped responding.")
+            searching = self._successor_search is not None and not self._successor_search.done()
+            if not searching and self._is_leader_suspected() and get_drivers(self._identity).has_followers:
+                self._successor_search = asyncio.create_task(self._follow_successor())
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(self._heartbeat_interval):
                     await self._heartbeat_due.wait()
@@ -297,6 +341,8 @@ def _translate_http_error(error: HTTPClientError, host: str, port: int) -> Drive
     if error.code == 599:  # Tornado's code for a request without a response
         return DriverUnreachableError(f"No response from the driver at {host}:{port}: {error.message}")
     fallback = f"The driver at {host}:{port} returned HTTP status {error.code}."
+    if error.code == 503:
+        return NoLeaderError(message or fallback)
     if error.code >= 500:
         return DriverUnreachableError(fallback)
     return RequestRejectedError(message or fallback, error.code)
@@ -310,34 +356,21 @@ def update_moving_average(mean: float, newest: float) -> float:
 def measure_throughput(identity: Identity, size: int = THROUGHPUT_TEST_BYTES) -> float:
     """Return the lower of the upload and download rates to the driver, in bits per second.
 
-    This call blocks. It raises `DriverUnreachableError` if a transfer fails.
+    This call blocks. It raises `DriverError` if a transfer fails.
     """
-    host, port = parse_address(identity.driver)
-    connection = http.client.HTTPSConnection(
-        host, port, context=identity.client_context((Role.DRIVER,)), timeout=6 * CONNECT_TIMEOUT
-    )
-    try:
-        connection.connect()
-        times = [
-            _time_request(connection, "POST", "/v1/throughput", bytes(size), 204),
-            _time_request(connection, "GET", f"/v1/throughput?bytes={size}", None, 200),
-        ]
-    except (OSError, http.client.HTTPException) as error:
-        raise DriverUnreachableError(f"Cannot measure the throughput to {host}:{port}: {error}") from None
-    finally:
-        connection.close()
-    return 8 * size / max(*times, 1e-6)
+
+    def measure(connection: Connection) -> float:
+        with connection:
+            upload = _time_request(connection, "POST", "/v1/throughput", bytes(size))
+            return max(upload, _time_request(connection, "GET", f"/v1/throughput?bytes={size}", None), 1e-6)
+
+    return 8 * size / get_drivers(identity).call(measure, Effect.NONE, 6 * CONNECT_TIMEOUT)
 
 
-def _time_request(
-    connection: http.client.HTTPSConnection, method: str, path: str, body: bytes | None, expected_status: int
-) -> float:
+def _time_request(connection: Connection, method: str, path: str, body: bytes | None) -> float:
     start = time.monotonic()
-    connection.request(method, path, body)
-    response = connection.getresponse()
-    response.read()
-    if response.status != expected_status:
-        raise http.client.HTTPException(f"{method} {path} returned HTTP status {response.status}")
+    connection.send(method, path, body)
+    connection.read()
     return time.monotonic() - start
 
 

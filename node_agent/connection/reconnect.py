@@ -13,8 +13,15 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from random import Random
 
-from computemesh.exceptions import AuthenticationError, DriverError, DriverUnreachableError, RequestRejectedError
+from computemesh.exceptions import (
+    AuthenticationError,
+    DriverError,
+    DriverUnreachableError,
+    NoLeaderError,
+    RequestRejectedError,
+)
 from computemesh.net.api_client import rediscover_driver, renew
+from computemesh.net.leader import get_drivers
 from computemesh.node_agent.connection.backoff import ExponentialBackoff
 from computemesh.node_agent.connection.client import DriverWebSocket
 from computemesh.security.credentials import Identity
@@ -24,6 +31,8 @@ logger = logging.getLogger(__name__)
 
 INITIAL_DELAY = 0.5
 MAX_DELAY = 15.0
+FAILOVER_SPREAD = 3.0
+"""Seconds over which the nodes of a mesh with several drivers spread their attempts."""
 RENEWAL_CHECK_INTERVAL = 60.0
 REDISCOVERY_DELAY = 6.0
 """Seconds without a connection before other addresses are tried. A driver restart takes less than this."""
@@ -44,6 +53,7 @@ class Reconnector:
         # `on_disconnect` is called after each lost connection or failed attempt.
         self._connection, self._on_disconnect = connection, on_disconnect
         self._backoff = ExponentialBackoff(INITIAL_DELAY, MAX_DELAY, random)
+        self._random = random
         self._retry_now = asyncio.Event()
         self._ever_connected = False
         self.connected = False
@@ -51,7 +61,7 @@ class Reconnector:
     def mark_connected(self) -> bool:
         """Record a successful handshake, and return whether it is the first one."""
         if not self.connected:
-            logger.info("Connected to the driver at %s", self.identity.driver)
+            logger.info("Connected to the driver at %s", self._connection.address)
         first, self._ever_connected, self.connected = not self._ever_connected, True, True
         return first
 
@@ -65,29 +75,37 @@ class Reconnector:
         AuthenticationError
             If authentication fails before the first successful connection.
         """
-        last_connected = float("-inf")
+        last_connected, search = float("-inf"), get_drivers(self.identity).has_followers
         while True:
             self._retry_now.clear()
+            drivers = get_drivers(self.identity)
             try:
+                if search:
+                    await drivers.locate("" if self._ever_connected else drivers.leader)
                 await self._connection.run()
             except RequestRejectedError:
                 raise
             except (AuthenticationError, DriverUnreachableError) as error:
                 last_error = error
             self._on_disconnect()
+            replaced = self.connected and drivers.leader != self._connection.address
             if self.connected:
                 self._backoff.reset()
                 last_connected = time.monotonic()
             self.connected = False
             if self._connection.leaving:
                 return
-            if time.monotonic() - last_connected > REDISCOVERY_DELAY and await self._rediscover():
+            refused = isinstance(last_error, NoLeaderError)
+            search = (refused or drivers.has_followers) and not replaced
+            if replaced:
+                continue
+            if not refused and time.monotonic() - last_connected > REDISCOVERY_DELAY and await self._rediscover():
                 continue
             # At startup this is a setup error. Later it may be a captive portal, so retry.
             if isinstance(last_error, AuthenticationError) and not self._ever_connected:
                 raise last_error
             logger.warning("%s", last_error)
-            await self._wait()
+            await self._wait(self._random.uniform(0, FAILOVER_SPREAD) if search else self._backoff.next())
 
     async def renew_certificates(self) -> None:
         """Renew the certificate halfway through its lifetime. Runs until cancelled."""
@@ -100,8 +118,7 @@ class Reconnector:
                     logger.warning("Cannot renew the node certificate: %s", error)
             await asyncio.sleep(RENEWAL_CHECK_INTERVAL)
 
-    async def _wait(self) -> None:
-        delay = self._backoff.next()
+    async def _wait(self, delay: float) -> None:
         logger.info("Reconnecting in %.1f s", delay)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(delay):

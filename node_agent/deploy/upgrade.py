@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-import http.client
 import os
 import shutil
 import subprocess
@@ -22,13 +21,13 @@ from typing import NoReturn
 from computemesh import config
 from computemesh._version import __version__
 from computemesh.exceptions import ComputeMeshError, ConfigurationError, DriverUnreachableError
-from computemesh.net.address import parse_address
+from computemesh.net.connection import Connection
+from computemesh.net.leader import Effect, get_drivers
 from computemesh.node_agent.deploy.install import current_installation, get_executable
 from computemesh.node_agent.monitor.accounting import ProcessAccounting
 from computemesh.protocol.agent import PrepareUpgrade
 from computemesh.protocol.base import NodeEvent
 from computemesh.protocol.codec import decode, encode
-from computemesh.security.certificates import Role
 from computemesh.security.credentials import Identity, write_private
 from computemesh.utils.errors import log_and_suppress
 
@@ -102,21 +101,14 @@ class AgentUpgrader:
 
 
 def download(identity: Identity, path: str) -> bytes:
-    """Download a file from the driver. Raise `DriverUnreachableError` on failure."""
-    host, port = parse_address(identity.driver)
-    context = identity.client_context((Role.DRIVER,))
-    connection = http.client.HTTPSConnection(host, port, context=context, timeout=DOWNLOAD_TIMEOUT)
-    try:
-        connection.request("GET", path)
-        response = connection.getresponse()
-        data = response.read()
-    except (OSError, http.client.HTTPException) as error:
-        raise DriverUnreachableError(f"The download from {identity.driver} failed: {error}") from None
-    finally:
-        connection.close()
-    if response.status != 200:
-        raise DriverUnreachableError(f"The download from {identity.driver} failed with HTTP status {response.status}.")
-    return data
+    """Download a file from the driver. Raise `DriverError` on failure."""
+
+    def receive(connection: Connection) -> bytes:
+        with connection:
+            connection.send("GET", path)
+            return connection.read()
+
+    return get_drivers(identity).call(receive, Effect.NONE, DOWNLOAD_TIMEOUT)
 
 
 def switch_version(successor: Path, home: Path, *, plain_logs: bool) -> NoReturn:

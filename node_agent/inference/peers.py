@@ -18,6 +18,7 @@ from dataclasses import dataclass
 
 from computemesh.exceptions import ComputeMeshError
 from computemesh.net.address import format_address, get_address_group, parse_address
+from computemesh.net.leader import get_drivers
 from computemesh.protocol.inference import PROBE_TIMEOUT
 from computemesh.security.allowlist import Allowlist, AllowlistUpdate
 from computemesh.security.certificates import Peer, Role, parse_peer
@@ -108,7 +109,7 @@ class PeerNetwork:
         """Connect to the agent of `node`, or raise `OSError`. `ProbePeers.peers` describes `address`."""
         identity = self._get_identity()
         if address.rpartition(":")[0] == "":
-            address = format_address(parse_address(identity.driver)[0], int(address[1:]))
+            address = format_address(parse_address(get_drivers(identity).leader)[0], int(address[1:]))
         async with asyncio.timeout(HANDSHAKE_TIMEOUT):
             context = identity.client_context((Role.NODE,))
             stream = Stream(*await asyncio.open_connection(*parse_address(address), ssl=context, limit=CHUNK_SIZE))

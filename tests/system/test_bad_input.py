@@ -155,20 +155,26 @@ def test_events_of_unknown_node(driver: MeshHarness):
     assert run_cli("events", "--node", "Büro", "--home", str(driver.home)).stdout == ""
 
 
-def test_follow_events_reports_driver_exit(tmp_path):
+def test_follow_events_across_restart(tmp_path):
     with new_cluster(tmp_path) as cluster:
         cluster.start_driver()
         process = subprocess.Popen(
-            [sys.executable, "-m", "computemesh", "events", "-f", "--home", str(cluster.home)],
+            [sys.executable, "-m", "computemesh", "events", "-f", "--json", "--home", str(cluster.home)],
             stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True,
         )  # fmt: skip
         assert process.stdout is not None
-        assert process.stdout.readline()
+        lines = [process.stdout.readline()]
         cluster.stop("driver", signal.SIGKILL)
+        cluster.start_driver()
+        cluster.api.post("/v1/credits/settings", {"enabled": True})
+        while "credits-" not in lines[-1]:
+            lines.append(process.stdout.readline())
+            assert lines[-1]
+        process.send_signal(signal.SIGINT)
         _, error = process.communicate(timeout=60)
-        assert process.returncode == 1
-        assert error.startswith("Error: The driver at ")
-        assert "Traceback" not in error
+        assert error.startswith("Waiting for the driver. The driver at ")
+        expected = [event["sequence"] for event in cluster.api.get("/v1/events")]
+        assert [json.loads(line)["sequence"] for line in lines] == expected[: len(lines)]
 
 
 def test_invalid_ports(driver: MeshHarness, tmp_path):
