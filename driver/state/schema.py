@@ -8,7 +8,7 @@ from __future__ import annotations
 import sqlalchemy as sa
 from sqlalchemy import BigInteger, Boolean, Column, Double, Index, MetaData, String, Table
 
-REVISION = "0005"
+REVISION = "0007"
 """The Alembic revision that these tables correspond to."""
 
 Integer = BigInteger().with_variant(sa.Integer, "sqlite")

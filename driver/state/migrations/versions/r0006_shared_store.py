@@ -7,8 +7,8 @@ from sqlalchemy import BigInteger, Column
 
 from computemesh.driver.state.schema import Text
 
-revision = "0005"
-down_revision = "0004"
+revision = "0006"
+down_revision = "0005"
 
 
 def upgrade() -> None:
