@@ -174,7 +174,7 @@ async def serve(listen: ListenConfig, ready: Callable[[Driver], None], stop: asy
         try:
             await driver.start()
             # The pin is the fingerprint of the CA's public key.
-            async with _announce_if_enabled(listen, driver.auth.settings.authority.pin):
+            async with _announce_if_enabled(listen, lambda: driver.auth.settings.authority.pin):
                 save_listen_config(listen)
                 ready(driver)
                 await stop.wait()
@@ -206,7 +206,7 @@ def run(listen: ListenConfig, ready: Callable[[Driver], None]) -> None:
     asyncio.run(main())
 
 
-def _announce_if_enabled(listen: ListenConfig, pin: str) -> contextlib.AbstractAsyncContextManager[None]:
+def _announce_if_enabled(listen: ListenConfig, pin: Callable[[], str]) -> contextlib.AbstractAsyncContextManager[None]:
     # Multicast DNS responses reach the whole link, so they cannot be limited to the allowed networks.
     if not config.get("driver.announce") or config.get_list("driver.allowed-networks"):
         return contextlib.nullcontext()

@@ -15,6 +15,8 @@ from computemesh.driver.accounting.savings import parse_prices
 from computemesh.driver.accounting.usage import UsageStore
 from computemesh.driver.agents import AgentService
 from computemesh.driver.allocation.service import AllocationService
+from computemesh.driver.auth.rotation import RotationService
+from computemesh.driver.auth.secret import open_secret
 from computemesh.driver.auth.service import AuthConfig, AuthService
 from computemesh.driver.catalog.service import CatalogService
 from computemesh.driver.clusters.cluster import ClusterContext
@@ -78,7 +80,8 @@ class Driver:
         self.events = events = EventLog(journal)
         register_authority(journal.store, auth.authority.pin)
         self.auth = AuthService(auth, events)
-        self.auth.renew_local_identities()
+        self.rotation = RotationService(self.auth, events, journal.store, open_secret(directory))
+        self.rotation.reconcile()
         self.identity = load_identity(directory)
 
         self.usage = UsageStore(journal.store, self.auth.get_user_names)
@@ -140,7 +143,7 @@ class Driver:
         )
 
         # Each installation makes two requests: one for the script and one for the wheel.
-        self.installer = InstallerService(self.identity, auth.authority.pin, 2 * auth.enrollments_per_minute)
+        self.installer = InstallerService(self.identity, lambda: auth.authority.pin, 2 * auth.enrollments_per_minute)
         self.upgrades = UpgradeService(events, nodes, connections, self.allocations, self.installer)
         overview = ModelOverview(self.models, self.jobs, self.plans)
         self.topics = TopicBuilder(
@@ -171,7 +174,7 @@ class Driver:
             _repeat(MAINTENANCE_INTERVAL, self.wheels.collect, self.jobs.files.collect, self.models.files.collect),
             _repeat(HEALTH_CHECK_INTERVAL, self._flush_usage),
             _repeat(HEALTH_CHECK_INTERVAL, self.policy.reload, self.events.snapshot_if_due),
-            _repeat(MAINTENANCE_INTERVAL, self._prune_usage, self.events.compact, self.auth.renew_local_identities),
+            _repeat(MAINTENANCE_INTERVAL, self._prune_usage, self.events.compact, self.rotation.reconcile),
             _repeat(HEALTH_CHECK_INTERVAL, self.wake_on_lan.run),  # This restarts the loop after an error.
             self.nodes.sites.poll_tags(),
         )

@@ -10,7 +10,15 @@ from tornado import web
 from computemesh.dashboard.bokeh_proxy import PLOT_LIST_ROUTE, PLOT_PAGE_ROUTE, PLOT_SOCKET_ROUTE
 from computemesh.driver.api.api_keys import ApiKeyHandler, ApiKeysHandler
 from computemesh.driver.api.base import MAX_BODY_SIZE, ApiHandler, NotFoundHandler
-from computemesh.driver.api.certificates import EnrollHandler, OutdatedEnrollHandler, RenewHandler, RevokeHandler
+from computemesh.driver.api.certificates import (
+    AuthorityHandler,
+    EnrollHandler,
+    OutdatedEnrollHandler,
+    RenewHandler,
+    RetireHandler,
+    RevokeHandler,
+    RotateHandler,
+)
 from computemesh.driver.api.clusters import (
     ClusterCredentialsHandler,
     ClusterHandler,
@@ -124,6 +132,9 @@ def create_api_application(driver: Driver, endpoint: DashboardEndpoint | None) -
         (r"/v1/enrol", OutdatedEnrollHandler, {}),
         (r"/v1/renew", RenewHandler, {}),
         (r"/v1/revoke", RevokeHandler, {"agents": driver.agents, **clusters}),
+        (r"/v1/ca", AuthorityHandler, {"rotation": driver.rotation}),
+        (r"/v1/ca/rotate", RotateHandler, {"rotation": driver.rotation}),
+        (r"/v1/ca/retire", RetireHandler, {"rotation": driver.rotation}),
         (r"/v1/tokens", TokensHandler, {"installer": driver.installer}),
         (r"/v1/tokens/([^/]+)", TokenHandler, {}),
         (r"/v1/api-keys", ApiKeysHandler, {"endpoint": endpoint}),

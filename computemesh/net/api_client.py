@@ -27,21 +27,27 @@ from computemesh.exceptions import AuthenticationError, DriverError, DriverUnrea
 from computemesh.models.clusters import ClusterCredentials, ClusterInfo, ClusterOptions, ClusterRequest
 from computemesh.net import discovery
 from computemesh.net.address import format_address, is_loopback, parse_address
-from computemesh.net.connection import Connection, translate_connection_error
+from computemesh.net.connection import Connection, read_peer_chain, translate_connection_error
 from computemesh.net.leader import DriverGroup, Effect, get_drivers
 from computemesh.protocol.codec import from_builtins, to_builtins
 from computemesh.security.certificates import (
     MeshSSLContext,
     Role,
-    certificate_pem,
     create_csr,
     fingerprint,
     generate_key,
     key_pem,
     validity_period,
 )
-from computemesh.security.credentials import Identity, encode_credentials, save_identity, save_identity_metadata
-from computemesh.utils.concurrency import file_lock
+from computemesh.security.credentials import (
+    Identity,
+    encode_credentials,
+    save_certificate,
+    save_identity,
+    save_identity_metadata,
+)
+from computemesh.security.trust import select_bundle, update_bundle
+from computemesh.utils.concurrency import LockHeldError, file_lock
 from computemesh.utils.errors import log_and_suppress
 
 logger = logging.getLogger(__name__)
@@ -78,7 +84,7 @@ class DriverStatus:
     """The response of ``GET /v1/status``."""
 
     mesh: str
-    """The CA fingerprint, which identifies the mesh."""
+    """The fingerprint of the CA that signed the driver's certificate, as passed to ``--ca``."""
     versions: Versions
     scheduler_sandbox: str = "off"
     """``bubblewrap``, ``landlock``, ``seccomp`` or ``off``. Only the first two hide the driver's files."""
@@ -130,26 +136,16 @@ def fetch_pinned_ca(host: str, port: int, pin: str) -> bytes:
             socket.create_connection((host, port), timeout=REQUEST_TIMEOUT) as tcp_socket,
             context.wrap_socket(tcp_socket) as tls_socket,
         ):
-            chain = _peer_chain(tls_socket)
+            chain = read_peer_chain(tls_socket)
     except OSError as error:
         raise translate_connection_error(error, host, port) from None
     for entry in chain:
-        certificate = x509.load_der_x509_certificate(entry)
-        if hmac.compare_digest(fingerprint(certificate), pin.lower()):
-            return certificate_pem(certificate)
+        if hmac.compare_digest(fingerprint(x509.load_pem_x509_certificate(entry)), pin.lower()):
+            return entry
     raise AuthenticationError(
         f"The CA of the driver at {host}:{port} does not match --ca {pin[:19]}…. "
         "Ask your administrator for a new join command."
     )
-
-
-def _peer_chain(tls_socket: ssl.SSLSocket) -> list[bytes]:
-    """Return the peer's unverified certificate chain as DER."""
-    if hasattr(tls_socket, "get_unverified_chain"):
-        return [bytes(entry) for entry in tls_socket.get_unverified_chain()]
-    # Python 3.11 and 3.12 have the method on the inner object only.
-    inner: Any = tls_socket._sslobj  # type: ignore[attr-defined]
-    return [ssl.PEM_cert_to_DER_cert(entry.public_bytes()) for entry in inner.get_unverified_chain()]
 
 
 def enroll(address: str, pin: str, token: str, directory: Path, name: str = "", roles: Iterable[Role] = ()) -> Identity:
@@ -176,30 +172,45 @@ def enroll(address: str, pin: str, token: str, directory: Path, name: str = "", 
         "versions": asdict(local_versions()),
     }
     drivers = DriverGroup(format_address(host, port), lambda: context)
-    response = drivers.call(
-        partial(_request, method="POST", path="/v1/enroll", body=body), Effect.WRITE, REQUEST_TIMEOUT
-    )
+
+    def exchange(connection: Connection) -> tuple[bytes, Any]:
+        return b"".join(select_bundle([ca_pem], connection.chain)), _request(connection, "POST", "/v1/enroll", body)
+
+    bundle, response = drivers.call(exchange, Effect.WRITE, REQUEST_TIMEOUT)
     identity = drivers.apply(Identity(directory, Role(response["role"]), response["name"], format_address(host, port)))
-    save_identity(identity, ca_pem, response["certificate"].encode(), key_pem(key))
+    save_identity(identity, bundle, response["certificate"].encode(), key_pem(key))
     return identity
 
 
-def renew(identity: Identity) -> Identity:
+def renew(identity: Identity, wait: bool = True) -> Identity:
     """Replace a still valid certificate and its key on disk. Raises `DriverError` on failure.
 
-    If several processes share the identity, a file lock ensures that only one of them renews it.
+    If several processes share the identity, a file lock ensures that only one of them renews it. Without
+    `wait`, a renewal in progress raises `LockHeldError`.
     """
     old_certificate = identity.certificate.read_bytes()
-    with file_lock(identity.directory / "renewal.lock", wait=True):
+    with file_lock(identity.directory / "renewal.lock", wait):
         if identity.certificate.read_bytes() != old_certificate:
             return identity
         key = generate_key()
-        body = {"request": create_csr(key, identity.name).decode()}
+        # The certificate in an exported secret stays in use.
+        body = {"request": create_csr(key, identity.name).decode(), "replace": not identity.is_exported}
         client = DriverClient(identity)
         response = client.post("/v1/renew", body, idempotent=True)
         identity = client.identity
-        save_identity(identity, identity.authority.read_bytes(), response["certificate"].encode(), key_pem(key))
+        save_certificate(identity, response["certificate"].encode(), key_pem(key))
     return identity
+
+
+def _follow_rotation(identity: Identity, connection: Connection) -> None:
+    """Store the trust bundle that a verified driver presented, and replace a certificate from the previous CA."""
+    if identity.role is Role.DRIVER:  # A driver writes its own files.
+        return
+    # The old files work until the old CA is retired. The lock is also held if this connection belongs to a renewal.
+    with log_and_suppress(OSError, DriverError, LockHeldError):
+        update_bundle(identity, connection.chain)
+        if identity.has_previous_issuer():
+            renew(identity, wait=False)
 
 
 def export_credentials(identity: Identity) -> tuple[str, datetime]:
@@ -241,6 +252,7 @@ class DriverClient:
         def run(connection: Connection) -> T:
             nonlocal connected
             connected = True
+            _follow_rotation(self._identity, connection)
             connection.set_timeout(self._timeout if timeout is None else timeout)
             return exchange(connection)
 

@@ -54,7 +54,12 @@ class Connection:
         except BaseException:
             self._http.close()
             raise
-        self._socket: socket.socket = self._http.sock
+        self._socket: ssl.SSLSocket = self._http.sock
+
+    @property
+    def chain(self) -> list[bytes]:
+        """The certificates that the driver presented, as PEM. Read this before the first request."""
+        return read_peer_chain(self._socket)
 
     def set_timeout(self, timeout: float | None) -> None:
         """Set the seconds without progress after which a request fails. None means no limit."""
@@ -158,6 +163,15 @@ class Connection:
             self.waiting_since = None
 
 
+def read_peer_chain(tls_socket: ssl.SSLSocket) -> list[bytes]:
+    """Return the peer's unverified certificate chain as PEM."""
+    if hasattr(tls_socket, "get_unverified_chain"):
+        return [ssl.DER_cert_to_PEM_cert(entry).encode() for entry in tls_socket.get_unverified_chain()]
+    # Python 3.11 and 3.12 have the method on the inner object only.
+    inner: Any = tls_socket._sslobj  # type: ignore[attr-defined]
+    return [entry.public_bytes().encode() for entry in inner.get_unverified_chain()]
+
+
 def translate_connection_error(error: OSError, host: str, port: int) -> DriverError:
     """Convert a socket or TLS error to a `DriverError` that tells the user what to check."""
     address = format_address(host, port)
@@ -174,7 +188,8 @@ def translate_connection_error(error: OSError, host: str, port: int) -> DriverEr
                 f"({time.strftime('%Y-%m-%d %H:%M:%S')}) is correct, join or log in again."
             )
         return AuthenticationError(
-            f"The server at {address} is not the driver of this mesh: {reason}. Check the address and port."
+            f"The server at {address} is not the driver of this mesh: {reason}. Check the address and port. If the "
+            "mesh has replaced its CA since this machine last connected, join or log in again with a new token."
         )
     if isinstance(error, ssl.SSLEOFError | ConnectionResetError):
         return DriverUnreachableError(
@@ -185,7 +200,7 @@ def translate_connection_error(error: OSError, host: str, port: int) -> DriverEr
         if "ALERT" in str(error.reason or error).upper():  # A TLS alert means that the peer aborted the handshake.
             return AuthenticationError(
                 f"The driver at {address} rejected this machine's certificate ({error.reason}). It is expired, "
-                "revoked or from another mesh. Join or log in again with a new token."
+                "revoked, or from a retired CA or another mesh. Join or log in again with a new token."
             )
         return DriverUnreachableError(f"The TLS connection to {address} failed ({error.reason}). Check the port.")
     if isinstance(error, ConnectionRefusedError):

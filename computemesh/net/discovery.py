@@ -197,8 +197,9 @@ def rediscovery_candidates(identity: Identity) -> Iterator[str]:
     from cryptography import x509
 
     with log_and_suppress(DriverUnreachableError):
-        pin = fingerprint(x509.load_pem_x509_certificate(identity.authority.read_bytes()))
-        yield from mdns_drivers(pin, MDNS_REDISCOVERY_TIMEOUT)
+        # During a CA rotation, the driver announces the old CA first and the new one after the retirement.
+        for certificate in reversed(x509.load_pem_x509_certificates(identity.authority.read_bytes())):
+            yield from mdns_drivers(fingerprint(certificate), MDNS_REDISCOVERY_TIMEOUT)
     if shutil.which("tailscale"):
         with log_and_suppress(ConfigurationError):
             # Unmarked peers are not probed, because all nodes search at the same time when the driver is down.

@@ -193,6 +193,15 @@ class DriversUpdate(Message, frozen=True, kw_only=True, tag="drivers-update"):
     """Whether the sender could not renew its leadership. Another driver may be the leader by now."""
 
 
+class TrustUpdate(Message, frozen=True, kw_only=True, tag="trust-update"):
+    """The mesh's trust bundle. It precedes the first certificate from a new CA, and follows each later `Welcome`."""
+
+    bundle: str
+    """The CA certificates as PEM, newest first."""
+    spread: float = 0.0
+    """Seconds over which the agents spread the renewals of their certificates."""
+
+
 class HeartbeatAck(Message, frozen=True, kw_only=True, tag="heartbeat-ack"):
     """The response to `Heartbeat`. The agent uses it to measure the round-trip time."""
 
@@ -358,6 +367,7 @@ DriverToAgent = (
     | DriversUpdate
     | HeartbeatAck
     | AllowlistUpdate
+    | TrustUpdate
     | ConfigureAllocation
     | SetAllocations
     | SetLibrary

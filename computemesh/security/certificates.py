@@ -9,10 +9,13 @@ from __future__ import annotations
 import datetime
 import hashlib
 import ipaddress
+import os
+import re
 import ssl
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -202,6 +205,24 @@ def sign(
     )
 
 
+def split_certificates(pem: bytes) -> list[bytes]:
+    """Return each certificate in `pem`, in the format of `certificate_pem`."""
+    blocks = re.findall("-----BEGIN CERTIFICATE-----.*?-----END CERTIFICATE-----", pem.decode("latin-1"), re.DOTALL)
+    return [ssl.DER_cert_to_PEM_cert(ssl.PEM_cert_to_DER_cert(block)).encode() for block in blocks]
+
+
+def is_issued_by(pem: bytes, authority: bytes) -> bool:
+    """Return whether the first certificate in `authority` has signed the first certificate in `pem`."""
+    from cryptography import x509
+    from cryptography.exceptions import InvalidSignature
+
+    try:
+        x509.load_pem_x509_certificate(pem).verify_directly_issued_by(x509.load_pem_x509_certificate(authority))
+    except (ValueError, InvalidSignature):
+        return False
+    return True
+
+
 def validity_period(pem: bytes) -> tuple[datetime.datetime, datetime.datetime]:
     """Return the start and end of a certificate's validity."""
     from cryptography import x509
@@ -244,9 +265,9 @@ class _RoleCheckedObject(ssl.SSLObject):  # asyncio uses this class instead of a
 
 
 class MeshSSLContext(ssl.SSLContext):
-    """A TLS context that checks the peer's role and reloads its own certificate after a renewal.
+    """A TLS context that checks the peer's role, and reloads its own certificate and the trusted CAs.
 
-    The file is checked before each handshake, so long-running processes need no restart. Open connections are not
+    The files are checked before each handshake, so long-running processes need no restart. Open connections are not
     affected.
     """
 
@@ -255,8 +276,11 @@ class MeshSSLContext(ssl.SSLContext):
     expected_roles: frozenset[Role] = frozenset()
     server_name: str = ""
     """If set, every connection sends this name in the TLS server name indication (SNI) instead of the host name."""
-    _files: tuple[Path, Path] | None = None
-    _loaded_mtime: int = 0
+    _files: tuple[Path, ...] = ()
+    _versions: tuple[tuple[int, int], ...] = ()
+    _reload: Callable[[], MeshSSLContext] | None = None
+    _replacement: MeshSSLContext | None = None
+    _protocols: tuple[str, ...] = ()
 
     @classmethod
     def from_files(
@@ -268,8 +292,14 @@ class MeshSSLContext(ssl.SSLContext):
         expected: Iterable[Role] = (),
         verify: ssl.VerifyMode = ssl.CERT_REQUIRED,
     ) -> MeshSSLContext:
-        """Create a context that trusts only the CA `authority`, and verifies peers by role instead of host name."""
+        """Create a context that trusts only the CAs in `authority`, and verifies peers by role instead of host name.
+
+        If the file `key` also contains a certificate, that one is used instead of `certificate`.
+        """
         context = cls(protocol)
+        context.expected_roles = roles = frozenset(expected)
+        reload = partial(cls.from_files, protocol, authority, certificate, key, roles, verify)
+        context._watch(reload, authority, certificate, key)
         context.minimum_version = ssl.TLSVersion.TLSv1_3
         context.check_hostname = False
         context.verify_mode = verify
@@ -277,10 +307,11 @@ class MeshSSLContext(ssl.SSLContext):
             # A resumed session skips the certificate check, so it would admit an expired certificate.
             context.num_tickets = 0
         context.load_verify_locations(cafile=authority)
-        context.load_cert_chain(certificate, key)
-        context.expected_roles = frozenset(expected)
-        context._files = (certificate, key)
-        context._loaded_mtime = certificate.stat().st_mtime_ns
+        chain = key if b"BEGIN CERTIFICATE" in key.read_bytes() else certificate
+        try:
+            context.load_cert_chain(chain, key)
+        except ssl.SSLError:  # OpenSSL opens the file twice, and a renewal can replace it in between.
+            context.load_cert_chain(chain, key)
         return context
 
     @classmethod
@@ -298,32 +329,43 @@ class MeshSSLContext(ssl.SSLContext):
         """Create a server context that does not request a client certificate."""
         context = cls(ssl.PROTOCOL_TLS_SERVER)
         context.minimum_version = ssl.TLSVersion.TLSv1_2
+        context._watch(partial(cls.for_browsers, certificate, key), certificate, key)
         context.load_cert_chain(certificate, key)
-        context._files = (certificate, key)
-        context._loaded_mtime = certificate.stat().st_mtime_ns
         return context
 
+    def set_alpn_protocols(self, alpn_protocols: Iterable[str]) -> None:
+        """Set the application protocols, which also apply after a reload."""
+        self._protocols = tuple(alpn_protocols)
+        super().set_alpn_protocols(self._protocols)
+
     def wrap_socket(self, *args: Any, **kwargs: Any) -> ssl.SSLSocket:
-        """Reload the certificate if it changed, then wrap the socket."""
-        self._reload_certificate()
+        """Reload the files if they changed, then wrap the socket."""
         if self.server_name:
             kwargs["server_hostname"] = self.server_name
-        return super().wrap_socket(*args, **kwargs)
+        return ssl.SSLContext.wrap_socket(self._get_current(), *args, **kwargs)
 
     def wrap_bio(self, *args: Any, **kwargs: Any) -> ssl.SSLObject:
-        """Reload the certificate if it changed, then wrap the buffers."""
-        self._reload_certificate()
+        """Reload the files if they changed, then wrap the buffers."""
         if self.server_name:
             kwargs["server_hostname"] = self.server_name
-        return super().wrap_bio(*args, **kwargs)
+        return ssl.SSLContext.wrap_bio(self._get_current(), *args, **kwargs)
 
-    def _reload_certificate(self) -> None:
-        if self._files is None:
-            return
-        certificate, key = self._files
+    def _watch(self, reload: Callable[[], MeshSSLContext], *files: Path) -> None:
+        self._reload, self._files = reload, files
+        self._versions = self._read_versions()
+
+    def _read_versions(self) -> tuple[tuple[int, int], ...]:
+        return tuple((status.st_ino, status.st_mtime_ns) for status in map(os.stat, self._files))
+
+    def _get_current(self) -> MeshSSLContext:
+        """Return a context with the current files. It is a new one, because OpenSSL cannot remove a trusted CA."""
         # Loading can fail during a renewal. The old certificate is still valid then, and the next handshake retries.
         with log_and_suppress(OSError):
-            mtime = certificate.stat().st_mtime_ns
-            if mtime != self._loaded_mtime:
-                self.load_cert_chain(certificate, key)
-                self._loaded_mtime = mtime
+            if self._reload is not None and self._read_versions() != (self._replacement or self)._versions:
+                replacement = self._reload()
+                if self.sni_callback is not None:
+                    replacement.sni_callback = self.sni_callback
+                if self._protocols:
+                    replacement.set_alpn_protocols(self._protocols)
+                self._replacement = replacement
+        return self._replacement or self

@@ -22,6 +22,7 @@ import shutil
 import ssl
 import sys
 import tempfile
+import threading
 import time
 import zlib
 from collections.abc import Iterable, Mapping
@@ -32,7 +33,7 @@ from pathlib import Path
 
 from computemesh.exceptions import AuthenticationError, ConfigurationError, DriverError, NotConnectedError
 from computemesh.net.address import format_address, parse_address
-from computemesh.security.certificates import MeshSSLContext, Role, validity_period
+from computemesh.security.certificates import MeshSSLContext, Role, is_issued_by, split_certificates, validity_period
 
 HOME_VARIABLE = "COMPUTEMESH_HOME"
 ADDRESS_VARIABLE = "COMPUTEMESH_ADDRESS"
@@ -67,7 +68,7 @@ class Identity:
 
     @property
     def authority(self) -> Path:
-        """Path of the CA certificate."""
+        """Path of the trust bundle: the CA certificate, followed during a rotation by the previous one."""
         return self.directory / "ca.crt"
 
     @property
@@ -77,8 +78,13 @@ class Identity:
 
     @property
     def key(self) -> Path:
-        """Path of the private key."""
+        """Path of the private key. The file also contains the certificate, so that both are replaced in one step."""
         return self.directory / "own.key"
+
+    @property
+    def is_exported(self) -> bool:
+        """Whether this is a temporary copy of the credentials in ``$COMPUTEMESH_CREDENTIALS``."""
+        return self.directory.name.startswith(TEMPORARY_PREFIX)
 
     def client_context(self, expected: Iterable[Role]) -> MeshSSLContext:
         """Return a TLS context for connections to a server of one of these roles."""
@@ -92,9 +98,14 @@ class Identity:
         )
 
     def renewal_due(self, now: float) -> bool:
-        """Return whether half of the certificate's lifetime has passed at the Unix time `now`."""
+        """Return whether the CA was rotated, or half of the certificate's lifetime is over at the Unix time `now`."""
         start, end = (moment.timestamp() for moment in validity_period(self.certificate.read_bytes()))
-        return now > start + (end - start) / 2
+        return now > start + (end - start) / 2 or self.has_previous_issuer()
+
+    def has_previous_issuer(self) -> bool:
+        """Return whether a CA rotation is in progress, and the certificate is not yet from the new CA."""
+        bundle = split_certificates(self.authority.read_bytes())
+        return len(bundle) > 1 and not is_issued_by(self.certificate.read_bytes(), bundle[0])
 
 
 def home_directory(path: str | os.PathLike[str] | None = None) -> Path:
@@ -110,7 +121,7 @@ def home_directory(path: str | os.PathLike[str] | None = None) -> Path:
 def write_private(path: Path, content: bytes) -> None:
     """Write a file that only its owner can read, atomically and durably."""
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    temporary = path.with_name(f".{path.name}.{os.getpid()}")
+    temporary = path.with_name(f".{path.name}.{os.getpid()}.{threading.get_native_id()}")
     descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
     try:
         with os.fdopen(descriptor, "wb") as file:
@@ -123,12 +134,26 @@ def write_private(path: Path, content: bytes) -> None:
         raise
 
 
+def sync_directory(directory: Path) -> None:
+    """Wait until the renames in `directory` are on disk, so that a power failure cannot reorder them (POSIX)."""
+    descriptor = os.open(directory, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
 def save_identity(identity: Identity, authority: bytes, certificate: bytes, key: bytes) -> None:
     """Store an identity's PEM files. The metadata is written last and marks the identity as complete."""
     write_private(identity.authority, authority)
-    write_private(identity.key, key)
-    write_private(identity.certificate, certificate)
+    save_certificate(identity, certificate, key)
     save_identity_metadata(identity)
+
+
+def save_certificate(identity: Identity, certificate: bytes, key: bytes) -> None:
+    """Replace the certificate and its key. TLS reads both from the key's file, so a crash leaves a matching pair."""
+    write_private(identity.key, key + certificate)
+    write_private(identity.certificate, certificate)
 
 
 def save_identity_metadata(identity: Identity) -> None:

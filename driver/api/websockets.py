@@ -16,7 +16,7 @@ from computemesh.driver.api.base import ApiHandler, get_session_peer
 from computemesh.driver.state.event_log import EventLog
 from computemesh.driver.state.model import JournalRecord
 from computemesh.exceptions import ComputeMeshError, RequestRejectedError
-from computemesh.protocol.agent import AgentToDriver, Hello, HelloHeader, Leave, Leaving, PolicyUpdate
+from computemesh.protocol.agent import AgentToDriver, Hello, HelloHeader, Leave, Leaving, PolicyUpdate, TrustUpdate
 from computemesh.protocol.base import PROTOCOL_VERSION, Message
 from computemesh.protocol.codec import decode_known, encode, estimate_values
 from computemesh.security.certificates import Role
@@ -28,6 +28,8 @@ CLOSE_REJECTED = 4403
 """Close code whose reason the client shows to its user."""
 PING_INTERVAL = 10.0
 MAX_AGENT_VALUES = 500_000
+RENEWALS_PER_SECOND = 10
+"""After a CA rotation. Each renewal sends a message to every agent."""
 
 
 class AuthenticatedSocket(websocket.WebSocketHandler, ApiHandler):
@@ -145,6 +147,8 @@ class AgentSocket(AuthenticatedSocket):
             self._incarnation = message.incarnation
             self._unsubscribe = self.events.subscribe(self._on_record)
             self.send(self.agents.build_welcome())
+            if self.events.state.authority_version:
+                self._send_trust_bundle(spread=0.0)
             self.agents.flush_pending(name)
         elif self._incarnation is None:
             raise RequestRejectedError("An agent must send hello first.")
@@ -160,3 +164,8 @@ class AgentSocket(AuthenticatedSocket):
             self.send(update)
         elif record.kind == "admin-policy-updated":
             self.send(PolicyUpdate(rules=self.agents.get_policy_rules()))
+        elif record.kind in ("ca-rotated", "ca-retired"):
+            self._send_trust_bundle(spread=len(self.events.state.nodes) / RENEWALS_PER_SECOND)
+
+    def _send_trust_bundle(self, spread: float) -> None:
+        self.send(TrustUpdate(bundle=self.auth.settings.authority.pem.decode(), spread=spread))

@@ -27,8 +27,8 @@ from computemesh.exceptions import AuthenticationError, RequestRejectedError
 from computemesh.net.address import get_address_group
 from computemesh.net.api_client import local_versions
 from computemesh.protocol.codec import to_builtins
-from computemesh.security.certificates import Peer, Role, create_csr, generate_key
-from computemesh.security.credentials import NAME_PATTERN, NAME_RULE
+from computemesh.security.certificates import Peer, Role, certificate_digest, create_csr, generate_key
+from computemesh.security.credentials import NAME_PATTERN, NAME_RULE, Identity
 
 LOGIN_HINT = "open the link from `mesh ui --link`, or use a token from your administrator"
 
@@ -130,7 +130,7 @@ class AuthService:
         self._check_token_use(address)
         csr = create_csr(generate_key(), "browser").decode()
         request = EnrollmentRequest(token, csr, self._clock(), self._versions, roles=(Role.USER, Role.ADMIN))
-        admission, signed = self._admit(request, address)
+        admission, signed = self._admit(request, address, in_use=False)
         return Peer(admission.role, admission.name, signed.serial, signed.digest), signed.expires - self._clock()
 
     def redeem_login_secret(self, secret: str, address: str) -> str:
@@ -142,10 +142,13 @@ class AuthService:
             self._count_failure(address)
             raise
 
-    def renew(self, peer: Peer, csr: str, address: str) -> dict[str, str]:
-        """Issue a new certificate with the role and name of an authenticated peer."""
+    def renew(self, peer: Peer, csr: str, address: str, replace: bool = False) -> dict[str, str]:
+        """Issue a new certificate with the role and name of an authenticated peer.
+
+        With `replace`, the peer discards its current certificate. That certificate remains valid.
+        """
         signed = self._sign(csr, peer.role, peer.name)
-        self._record_certificate(signed, peer.role, peer.name, f"at {address}")
+        self._record_certificate(signed, peer.role, peer.name, f"at {address}", peer.digest if replace else "")
         return {"certificate": signed.certificate.decode()}
 
     def renew_local_identities(self, now: datetime.datetime | None = None) -> list[Role]:
@@ -155,11 +158,13 @@ class AuthService:
         renewed = []
         for local in self.settings.local_identities:
             role, name = local.role, local.role.value
+            file = Identity(local.directory, role, name, local.driver_address).certificate
+            previous = certificate_digest(file.read_bytes()) if file.exists() else ""
             _, signed = ensure_identity(
                 self.settings.authority, local.directory, role, name, local.driver_address, local.hosts, now, valid
             )
             if signed is not None:
-                self._record_certificate(signed, role, name, "on the driver's machine")
+                self._record_certificate(signed, role, name, "on the driver's machine", previous)
                 renewed.append(role)
         return renewed
 
@@ -234,7 +239,9 @@ class AuthService:
             text = f"{group} is locked out of token use for {policy.duration:g} s after {policy.attempts} failures"
             self._record("address-locked-out", text, address=group, duration=policy.duration)
 
-    def _admit(self, request: EnrollmentRequest, address: str) -> tuple[Admission, SignedCertificate]:
+    def _admit(
+        self, request: EnrollmentRequest, address: str, in_use: bool = True
+    ) -> tuple[Admission, SignedCertificate]:
         max_skew = self.settings.max_clock_skew
         try:
             admission = check_enrollment(request, self._state, self._versions, self._clock(), address, max_skew)
@@ -248,7 +255,7 @@ class AuthService:
         set_caller(Caller(name, address))  # The token has authenticated the request.
         with self._transaction():
             self._record("token-used", f"Token {token.identifier} was used by {name}", identifier=token.identifier)
-            self._record_certificate(signed, role, name, f"at {address}")
+            self._record_certificate(signed, role, name, f"at {address}", "" if in_use else signed.digest)
             if role is Role.NODE:
                 text = f"{name} joined from {address}"
                 self._record("node-enrolled", text, name, address=address, pools=token.pools)
@@ -265,13 +272,17 @@ class AuthService:
         except AuthenticationError as error:
             raise RequestRejectedError(str(error)) from None
 
-    def _record_certificate(self, signed: SignedCertificate, role: Role, name: str, context: str) -> None:
+    def _record_certificate(
+        self, signed: SignedCertificate, role: Role, name: str, context: str, discarded: str
+    ) -> None:
+        """Record a new certificate. `discarded` is the digest of a certificate whose key is deleted now, if any."""
         subject = f"the {role}" if name == role else f"{role} {name}"
         self._record(
             "certificate-issued",
             f"Issued a certificate to {subject} {context}",
             name if role is Role.NODE else "",
             serial=str(signed.serial), role=role, name=name, expires=signed.expires, digest=signed.digest,
+            generation=self.settings.authority.get_generation(role), discarded=discarded,
         )  # fmt: skip
 
     def _verify_session_peer(self, peer: Peer) -> Peer:

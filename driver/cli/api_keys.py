@@ -12,7 +12,7 @@ from urllib.parse import quote
 import click
 
 from computemesh.driver.cli.connection import connect, connect_as_admin
-from computemesh.security.credentials import TEMPORARY_PREFIX, Identity, home_directory, write_private
+from computemesh.security.credentials import Identity, home_directory, write_private
 from computemesh.utils.cli_options import with_home, with_json
 from computemesh.utils.time import parse_duration
 
@@ -94,7 +94,7 @@ def revoke_key(key: str, as_json: bool, home: Path | None) -> None:
 
 def _save_authority(identity: Identity) -> Path:
     """Return a CA file that outlives this process. Credentials from the environment are in a temporary directory."""
-    if not any(part.startswith(TEMPORARY_PREFIX) for part in identity.directory.parts):
+    if not identity.is_exported:
         return identity.authority.absolute()
     content = identity.authority.read_bytes()
     path = home_directory() / f"ca-{hashlib.sha256(content).hexdigest()[:12]}.crt"

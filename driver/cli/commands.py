@@ -16,6 +16,7 @@ import click
 
 from computemesh.driver.cli.api_keys import api_keys
 from computemesh.driver.cli.audit import audit
+from computemesh.driver.cli.ca import ca as ca_group
 from computemesh.driver.cli.clusters import clusters
 from computemesh.driver.cli.connection import connect, connect_as_admin
 from computemesh.driver.cli.drain import drain
@@ -46,7 +47,7 @@ MIGRATION_TIMEOUT = 920.0
 with_cluster = click.option("--cluster", default="", metavar="ID", help="The task's cluster.  [default: search all]")
 
 
-@click.group(commands=[api_keys, audit, clusters, drain, env, label, quota])
+@click.group(commands=[api_keys, audit, ca_group, clusters, drain, env, label, quota])
 def commands() -> None:
     """Start, query and administer the driver."""
 

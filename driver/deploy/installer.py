@@ -152,11 +152,13 @@ def _hash(data: bytes) -> str:
 class InstallerService:
     """Serves the install script and the wheel, which is built on first use.
 
-    `pin` is the fingerprint of the mesh's CA. `per_minute` limits the downloads per IP address.
+    `get_pin` returns the fingerprint of the mesh's CA. `per_minute` limits the downloads per IP address.
     """
 
-    def __init__(self, identity: Identity, pin: str, per_minute: int, build: Callable[[], Wheel] = build_wheel) -> None:
-        self._identity, self._pin, self._build = identity, pin, build
+    def __init__(
+        self, identity: Identity, get_pin: Callable[[], str], per_minute: int, build: Callable[[], Wheel] = build_wheel
+    ) -> None:
+        self._identity, self._get_pin, self._build = identity, get_pin, build
         self._rate_limiter = RateLimiter(per_minute)
         self._build_lock = asyncio.Lock()
         self._wheel: Wheel | None = None
@@ -187,7 +189,7 @@ class InstallerService:
         variables = {
             "driver": host,
             "url": f"https://{host}/install",
-            "ca": self._pin,
+            "ca": self._get_pin(),
             "version": local_versions().python,
             "wheel": wheel.name,
             "digest": wheel.digest,

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import logging
 import socket
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from typing import TYPE_CHECKING
 
 from computemesh.net.discovery import SERVICE_TYPE, announcement_properties
@@ -16,14 +16,35 @@ if TYPE_CHECKING:
     from zeroconf.asyncio import AsyncZeroconf
 logger = logging.getLogger("computemesh.driver")
 SHUTDOWN_STEP_TIMEOUT = 5.0
+PIN_CHECK_INTERVAL = 1.0
 
 
 @contextlib.asynccontextmanager
-async def announce(host: str, port: int, pin: str, bind_address: str) -> AsyncIterator[None]:
-    """Advertise ``host:port`` and the CA fingerprint `pin` while the context is active.
+async def announce(host: str, port: int, get_pin: Callable[[], str], bind_address: str) -> AsyncIterator[None]:
+    """Advertise ``host:port`` and the current CA fingerprint while the context is active.
 
     An empty `bind_address` uses the default interface. If multicast is unavailable, the failure is only logged.
     """
+    stop = asyncio.Event()
+
+    async def run() -> None:
+        while not stop.is_set():
+            pin = get_pin()
+            async with _announce_pin(host, port, pin, bind_address):
+                while not stop.is_set() and get_pin() == pin:
+                    with contextlib.suppress(TimeoutError):
+                        await asyncio.wait_for(stop.wait(), PIN_CHECK_INTERVAL)
+
+    task = asyncio.create_task(run())
+    try:
+        yield
+    finally:
+        stop.set()
+        await task
+
+
+@contextlib.asynccontextmanager
+async def _announce_pin(host: str, port: int, pin: str, bind_address: str) -> AsyncIterator[None]:
     registration = asyncio.create_task(_register(host, port, pin, bind_address))
     try:
         yield

@@ -17,6 +17,7 @@ STATE_CHANGES = frozenset({
     "node-cordoned", "node-uncordoned", "node-draining", "node-drained", "quota-updated",
     "environment-created", "environment-removed", "library-installed", "library-uninstalled",
     "api-key-created", "api-key-revoked", "api-keys-used", "admin-policy-updated",
+    "ca-rotated", "ca-retired",
 })
 """Kinds that change the cluster state. All others are informational."""
 DRIVER_EVENTS = frozenset({

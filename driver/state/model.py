@@ -98,6 +98,10 @@ class CertificateInfo:
     expires: float
     digest: str = ""
     """See `certificate_digest`. A certificate without a digest is rejected."""
+    generation: int = 1
+    """The number of the CA that issued it. Each rotation creates the next one."""
+    in_use: bool = True
+    """False if its holder has renewed it, or never had its key."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,6 +147,8 @@ class ClusterState:
         self.api_keys: dict[str, ApiKey] = {}
         self.certificates: dict[int, CertificateInfo] = {}
         self.revoked_serials: set[int] = set()
+        self.authority_version = 0
+        """The number of CA rotations and retirements."""
         self.sessions: dict[str, Session] = {}
         """Browser sessions by cookie hash."""
         self.clusters: dict[str, ClusterRecord] = {}
@@ -211,6 +217,7 @@ class ClusterState:
             "api_keys": to_builtins(self.api_keys),
             "certificates": [[str(serial), to_builtins(issued)] for serial, issued in self.certificates.items()],
             "revoked_serials": [str(serial) for serial in self.revoked_serials],
+            "authority_version": self.authority_version,
             "sessions": to_builtins(self.sessions),
             "clusters": to_builtins(self.clusters),
             "allocations": {cluster: sorted(nodes) for cluster, nodes in self.allocations.items()},
@@ -231,6 +238,7 @@ class ClusterState:
             int(serial): from_builtins(issued, CertificateInfo) for serial, issued in snapshot["certificates"]
         }
         self.revoked_serials = {int(serial) for serial in snapshot["revoked_serials"]}
+        self.authority_version = snapshot.get("authority_version", 0)
         self.sessions = {digest: from_builtins(session, Session) for digest, session in snapshot["sessions"].items()}
         self.clusters = from_builtins(snapshot.get("clusters", {}), dict[str, ClusterRecord])
         self.allocations = from_builtins(snapshot.get("allocations", {}), dict[str, set[str]])
@@ -277,11 +285,29 @@ class ClusterState:
             record.data["name"],
             record.data["expires"],
             record.data.get("digest", ""),
+            record.data.get("generation", 1),
         )
         # A name without a valid certificate can pass to another person.
         self._drop_api_keys(lambda key: key.user == issued.name and self.get_role(key.user, record.time) is None)
         self.certificates = {serial: old for serial, old in self.certificates.items() if old.expires > record.time}
         self.certificates[int(record.data["serial"])] = issued
+        for serial, old in self.certificates.items():
+            if old.digest == record.data.get("discarded"):
+                self.certificates[serial] = replace(old, in_use=False)
+
+    def _on_ca_rotated(self, record: JournalRecord) -> None:
+        self.authority_version = record.data["version"]
+
+    def _on_ca_retired(self, record: JournalRecord) -> None:
+        self.authority_version = record.data["version"]
+        # The old certificates end as if they had expired. A revocation would also close their open connections.
+        # Browser sessions use no key, and need only the entry.
+        sessions = {session.peer.serial for session in self.sessions.values() if session.expires > record.time}
+        self.certificates = {
+            serial: issued if issued.generation >= record.data["generation"] else replace(issued, in_use=False)
+            for serial, issued in self.certificates.items()
+            if issued.generation >= record.data["generation"] or serial in sessions
+        }
 
     def _on_certificates_revoked(self, record: JournalRecord) -> None:
         self.revoked_serials &= set(self.certificates)  # forgets the certificates that have expired

@@ -8,7 +8,7 @@ from __future__ import annotations
 import sqlalchemy as sa
 from sqlalchemy import BigInteger, Boolean, Column, Double, Index, MetaData, String, Table
 
-REVISION = "0007"
+REVISION = "0008"
 """The Alembic revision that these tables correspond to."""
 
 Integer = BigInteger().with_variant(sa.Integer, "sqlite")
@@ -78,6 +78,15 @@ snapshot = Table(
     Column("sequence", BigInteger, primary_key=True, autoincrement=False),
     Column("state", Text, nullable=False),
     Column("checksum", BigInteger, nullable=False),
+)
+
+# One row, from the first CA rotation on. All drivers take the new CA from here.
+authority = Table(
+    "authority",
+    metadata,
+    Column("id", Integer, primary_key=True, autoincrement=False),
+    Column("version", BigInteger, nullable=False),
+    Column("ring", Text, nullable=False),  # keys and certificates, encrypted with the drivers' secret
 )
 
 usage = Table(

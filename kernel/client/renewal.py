@@ -10,6 +10,7 @@ from collections.abc import Callable
 
 from computemesh.exceptions import DriverError
 from computemesh.security.credentials import Identity
+from computemesh.utils.errors import log_and_suppress
 
 logger = logging.getLogger(__name__)
 
@@ -45,7 +46,7 @@ class CertificateRenewer:
         self._stop.set()
 
     def check(self) -> None:
-        """Renew the certificate if it is due."""
+        """Renew the certificate if it is due, or if the mesh has a new CA."""
         try:
             if self._identity.renewal_due(self._clock()):
                 if self._renew is None:
@@ -54,6 +55,11 @@ class CertificateRenewer:
                     renew(self._identity)
                 else:
                     self._renew(self._identity)
+            elif self._renew is None:
+                from computemesh.net.api_client import DriverClient
+
+                with log_and_suppress(DriverError):  # Any request picks up a new CA.
+                    DriverClient(self._identity).status()
         except (DriverError, OSError, ValueError) as error:
             # The certificate remains valid for the second half of its lifetime.
             logger.warning("Cannot renew the mesh certificate, will retry: %s", error)

@@ -24,7 +24,8 @@ from computemesh.net.api_client import rediscover_driver, renew
 from computemesh.net.leader import get_drivers
 from computemesh.node_agent.connection.backoff import ExponentialBackoff
 from computemesh.node_agent.connection.client import DriverWebSocket
-from computemesh.security.credentials import Identity
+from computemesh.protocol.agent import TrustUpdate
+from computemesh.security.credentials import Identity, write_private
 
 logger = logging.getLogger(__name__)
 
@@ -55,6 +56,7 @@ class Reconnector:
         self._backoff = ExponentialBackoff(INITIAL_DELAY, MAX_DELAY, random)
         self._random = random
         self._retry_now = asyncio.Event()
+        self._random, self._check_certificate = random, asyncio.Event()
         self._ever_connected = False
         self.connected = False
 
@@ -107,16 +109,29 @@ class Reconnector:
             logger.warning("%s", last_error)
             await self._wait(self._random.uniform(0, FAILOVER_SPREAD) if search else self._backoff.next())
 
+    def update_trust(self, update: TrustUpdate) -> None:
+        """Store the mesh's trust bundle, and schedule a renewal if the CA has changed."""
+        try:
+            if self.identity.authority.read_bytes() != (bundle := update.bundle.encode()):
+                write_private(self.identity.authority, bundle)
+                logger.info("Updated the CA certificates of the mesh")
+        except OSError as error:
+            logger.warning("Cannot store the CA certificates of the mesh: %s", error)
+        asyncio.get_running_loop().call_later(self._random.uniform(0, update.spread), self._check_certificate.set)
+
     async def renew_certificates(self) -> None:
-        """Renew the certificate halfway through its lifetime. Runs until cancelled."""
+        """Renew the certificate halfway through its lifetime, and after a CA rotation. Runs until cancelled."""
         while True:
+            self._check_certificate.clear()
             if self.identity.renewal_due(time.time()):
                 try:
                     await asyncio.to_thread(renew, self.identity)
                     logger.info("Renewed the node certificate")
-                except DriverError as error:
+                except (DriverError, OSError) as error:
                     logger.warning("Cannot renew the node certificate: %s", error)
-            await asyncio.sleep(RENEWAL_CHECK_INTERVAL)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(RENEWAL_CHECK_INTERVAL):
+                    await self._check_certificate.wait()
 
     async def _wait(self, delay: float) -> None:
         logger.info("Reconnecting in %.1f s", delay)

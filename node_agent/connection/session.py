@@ -16,7 +16,7 @@ from computemesh.exceptions import DriverError
 from computemesh.models.node import NetworkStats, NodeInfo
 from computemesh.node_agent.connection.client import DriverWebSocket, Outbox, measure_throughput, update_moving_average
 from computemesh.node_agent.connection.reconnect import Reconnector
-from computemesh.protocol.agent import WORKER_DIED, Heartbeat, Hello, Welcome
+from computemesh.protocol.agent import WORKER_DIED, Heartbeat, Hello, TrustUpdate, Welcome
 from computemesh.protocol.base import PROTOCOL_VERSION, Message, NodeEvent
 from computemesh.security.credentials import Identity, write_private
 
@@ -60,7 +60,10 @@ class DriverSession:
     def _dispatch(self, message: Message) -> None:
         if isinstance(message, Welcome) and self.reconnector.mark_connected():
             self._measurement = asyncio.create_task(self._measure_throughput())
-        self._handler(message)
+        if isinstance(message, TrustUpdate):
+            self.reconnector.update_trust(message)
+        else:
+            self._handler(message)
 
     def _add_round_trip(self, seconds: float) -> None:
         self.network = replace(self.network, round_trip=update_moving_average(self.network.round_trip, seconds))

@@ -26,8 +26,8 @@ PIN, OTHER = "sha256:" + "ab" * 32, "sha256:" + "cd" * 32
 async def test_mdns_finds_only_own_mesh():
     """Real multicast DNS, on loopback."""
     async with (
-        announce("127.0.0.1", 8790, PIN, "127.0.0.1"),
-        announce("127.0.0.1", 8890, OTHER, "127.0.0.1"),
+        announce("127.0.0.1", 8790, lambda: PIN, "127.0.0.1"),
+        announce("127.0.0.1", 8890, lambda: OTHER, "127.0.0.1"),
     ):
         candidates = await asyncio.to_thread(mdns_drivers, PIN, 30.0, ["127.0.0.1"])
         assert candidates == ["127.0.0.1:8790"]

@@ -135,7 +135,7 @@ def test_partial_file_keeps_old_certificate(authority, tmp_path):
     node = issue(authority, tmp_path, Role.NODE, "n")
     context = node.client_context((Role.DRIVER,))
     before = handshake(driver.server_context(), context)
-    node.certificate.write_bytes(b"half a certif")
+    node.key.write_bytes(b"half a key")
     assert handshake(driver.server_context(), context).serial == before.serial
 
 

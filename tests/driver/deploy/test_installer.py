@@ -25,7 +25,7 @@ def make_installer(directory: Path, build=lambda: WHEEL) -> InstallerService:
     now = datetime.datetime.now(datetime.UTC)
     authority = open_authority(directory / "driver", now)
     identity, _ = ensure_identity(authority, directory / "driver", Role.DRIVER, "driver", "10.0.0.5:8790", [], now)
-    return InstallerService(identity, authority.pin, 20, build)
+    return InstallerService(identity, lambda: authority.pin, 20, build)
 
 
 def run_script(
