@@ -167,6 +167,12 @@ properties:
             type: [string, number]
             format: bytes
             exclusiveMinimum: 0
+          storage-limit:
+            description: >-
+              Space on the driver for the graphs and staged files of each user's named jobs and published datasets.
+            type: [string, number]
+            format: bytes
+            exclusiveMinimum: 0
           allow-unsandboxed:
             description: >-
               Whether several users may have clusters although the driver's machine cannot isolate their schedulers.

@@ -31,6 +31,7 @@ computemesh:
     client-grace-period: 1 hour
     certificate-lifetime: 1 day
     scheduler-memory: 4 GB
+    storage-limit: 20 GB
     allow-unsandboxed: false
   jobs:
     lease-timeout: 30 s

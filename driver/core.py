@@ -22,6 +22,7 @@ from computemesh.driver.catalog.service import CatalogService
 from computemesh.driver.clusters.cluster import ClusterContext
 from computemesh.driver.clusters.sandboxes import SchedulerSandboxes
 from computemesh.driver.clusters.service import CHECK_INTERVAL, ClusterService
+from computemesh.driver.clusters.storage import ClusterStorage
 from computemesh.driver.dashboard.feed import Feed
 from computemesh.driver.dashboard.models import ModelOverview
 from computemesh.driver.dashboard.topics import TopicBuilder
@@ -97,6 +98,7 @@ class Driver:
         self.wheels = WheelStore(self.storage, journal.store, self._list_used_wheels)
         self.environments = NamedEnvironments(events, self.wheels)
         self.libraries = LibraryService(events, nodes, connections.send)
+        self.cluster_storage = ClusterStorage(self.storage, journal.store, events.state.clusters)
         context = ClusterContext(
             directory=directory / "clusters",
             sockets=schedulers.sockets,
@@ -108,6 +110,7 @@ class Driver:
             events=events,
             nodes=nodes,
             connections=connections,
+            storage=self.cluster_storage,
             get_libraries=self.libraries.get_importable,
         )
         self.clusters = ClusterService(context, self.wheels)
@@ -164,6 +167,7 @@ class Driver:
         coroutines = (
             _repeat(HEALTH_CHECK_INTERVAL, self.nodes.check_health, self.libraries.sync),
             _repeat(CHECK_INTERVAL, self.clusters.check),
+            _repeat(CHECK_INTERVAL, self.cluster_storage.collect),
             self.allocations.run(),
             self.jobs.dispatcher.run(),
             _repeat(PLAN_CHECK_INTERVAL, self.plans.check),
@@ -172,6 +176,7 @@ class Driver:
             _repeat(MAINTENANCE_INTERVAL, self.auth.api_keys.save_uses),
             _repeat(MAINTENANCE_INTERVAL, self.jobs.prune, self.models.prune),
             _repeat(MAINTENANCE_INTERVAL, self.wheels.collect, self.jobs.files.collect, self.models.files.collect),
+            _repeat(MAINTENANCE_INTERVAL, self.cluster_storage.files.collect),
             _repeat(HEALTH_CHECK_INTERVAL, self._flush_usage),
             _repeat(HEALTH_CHECK_INTERVAL, self.policy.reload, self.events.snapshot_if_due),
             _repeat(MAINTENANCE_INTERVAL, self._prune_usage, self.events.compact, self.rotation.reconcile),
@@ -189,6 +194,7 @@ class Driver:
         self.models.stop()
         self.plans.close()
         await self.clusters.stop_all()
+        await self.cluster_storage.close()
         self.auth.api_keys.save_uses()
         self.events.record("driver-stopped", "The driver was stopped")
         await self._flush_usage()

@@ -17,6 +17,7 @@ from computemesh._version import __version__
 from computemesh.models.clusters import ClusterCredentials, Demand
 from computemesh.models.node import Node
 from computemesh.protocol.base import Message
+from computemesh.protocol.cluster_storage import StorageRequest, StorageResponse
 
 PREEMPTION_REASON = "Another user is due these slots."
 """The `Node.harvest_reason` of a node that evicts a cluster's tasks for another cluster, and not for its owner."""
@@ -124,6 +125,7 @@ DriverToScheduler = (
     | WorkerDied
     | SchedulerRequest
     | MigrationStatusRelay
+    | StorageResponse
 )
 
 # Scheduler to driver
@@ -215,7 +217,9 @@ class PruneSnapshotsRequest(Message, frozen=True, kw_only=True, tag="prune-snaps
 
 
 TransferRequest = MigrationRequest | ResolveMigrationRequest | SnapshotRequest | PruneSnapshotsRequest
-SchedulerToDriver = SchedulerStarted | SchedulerLog | SchedulerEvent | WorkerUpdate | DemandReport | TransferRequest
+SchedulerToDriver = (
+    SchedulerStarted | SchedulerLog | SchedulerEvent | WorkerUpdate | DemandReport | TransferRequest | StorageRequest
+)
 
 
 def defer_metric_updates(previous: Mapping[str, Node], current: Iterable[Node]) -> list[Node]:

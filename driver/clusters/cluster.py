@@ -23,6 +23,7 @@ from computemesh.driver.clusters.migration_relay import MigrationRelay
 from computemesh.driver.clusters.node_views import NodeOverlay, NodeViews
 from computemesh.driver.clusters.process import SchedulerSockets
 from computemesh.driver.clusters.sandboxes import SchedulerSandboxes
+from computemesh.driver.clusters.storage import ClusterStorage
 from computemesh.driver.clusters.supervisor import SchedulerCallbacks, SchedulerStartError, SchedulerSupervisor
 from computemesh.driver.nodes.reachability import probe_worker
 from computemesh.driver.nodes.registry import ConnectedAgents
@@ -43,6 +44,7 @@ from computemesh.models.environment import EnvironmentSpec
 from computemesh.models.node import HarvestState, Health, Node
 from computemesh.net.address import format_address
 from computemesh.protocol.base import Message
+from computemesh.protocol.cluster_storage import StorageRequest
 from computemesh.protocol.codec import to_builtins
 from computemesh.protocol.scheduler import (
     AllocationNotice,
@@ -87,6 +89,7 @@ class ClusterContext:
     events: EventLog
     nodes: NodeService
     connections: ConnectedAgents
+    storage: ClusterStorage
     get_libraries: Callable[[str, str], Mapping[str, Mapping[str, str]]]
     """Takes a cluster and its Python version, and returns the versions of the libraries by node."""
     changed: asyncio.Event = field(default_factory=asyncio.Event)
@@ -437,6 +440,8 @@ class Cluster:
                 allocation.speed = message.speed or allocation.speed
         elif isinstance(message, TransferRequest):
             self.migrations.handle_scheduler_message(message)
+        elif isinstance(message, StorageRequest):
+            self._context.storage.handle(self.id, self.user, message, self.supervisor.send)
 
     def _handle_start(self, message: SchedulerStarted) -> None:
         self.scheduler_starts += 1

@@ -8,7 +8,7 @@ from __future__ import annotations
 import sqlalchemy as sa
 from sqlalchemy import BigInteger, Boolean, Column, Double, Index, MetaData, String, Table
 
-REVISION = "0008"
+REVISION = "0009"
 """The Alembic revision that these tables correspond to."""
 
 Integer = BigInteger().with_variant(sa.Integer, "sqlite")
@@ -272,4 +272,23 @@ model_usage = Table(
     Column("completion_tokens", BigInteger, nullable=False),
     Column("generation_seconds", Double, nullable=False),
     sqlite_with_rowid=False,
+)
+
+cluster_entries = Table(
+    "cluster_entries",
+    metadata,
+    Column("cluster", Text, primary_key=True),
+    Column("name", Text, primary_key=True),
+    Column("user", Text, nullable=False),
+    Column("entry", Text, nullable=False),  # JSON
+)
+
+# Why the users' most recent named jobs have ended.
+ended_jobs = Table(
+    "ended_jobs",
+    metadata,
+    Column("user", Text, primary_key=True),
+    Column("name", Text, primary_key=True),
+    Column("time", Double, nullable=False),
+    Column("reason", Text, nullable=False),
 )
