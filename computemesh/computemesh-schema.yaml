@@ -150,10 +150,16 @@ properties:
           client-grace-period:
             description: >-
               Time for which a scheduler keeps the tasks, results and output of a client that is asleep or offline.
-              Access to its workspace waits for the same time.
+              Access to its workspace waits for the same time. A client waits as long for a scheduler to restart.
             type: [string, number]
             format: duration
             minimum: 0
+          max-scheduler-restarts:
+            description: >-
+              Consecutive scheduler restarts without progress after which a client gives up the graphs that no
+              scheduler has accepted. After twice as many, it gives up all unfinished tasks.
+            type: integer
+            minimum: 1
           certificate-lifetime:
             description: >-
               Validity of the certificates within a cluster. They are renewed automatically.

@@ -29,6 +29,7 @@ computemesh:
     warm-workers: 4
     grace-period: 2 minutes
     client-grace-period: 1 hour
+    max-scheduler-restarts: 3
     certificate-lifetime: 1 day
     scheduler-memory: 4 GB
     storage-limit: 20 GB

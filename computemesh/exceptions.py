@@ -141,6 +141,10 @@ class TaskInterruptedError(ComputeMeshError):
     """A cell or task was interrupted, was cancelled or timed out."""
 
 
+class SchedulerRestartedError(TaskInterruptedError):
+    """The cluster's scheduler was restarted, and a value, a call or an object such as a queue did not survive that."""
+
+
 class TaskDiedError(ComputeMeshError, RuntimeError):
     """A task's process exited without a result, or the result cannot be sent."""
 

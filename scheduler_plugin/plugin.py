@@ -146,7 +146,7 @@ class MeshPlugin(SchedulerPlugin):
 
     def _connect_listeners(self) -> None:
         recovery, lifecycle, duplicates = self.recovery, self.lifecycle, self.recovery.duplicates
-        shuffle = self.placement.shuffle
+        shuffle, adoption = self.placement.shuffle, recovery.adoption
         listeners = SchedulerListeners(
             before_worker_removal=(
                 lifecycle.reattachment.before_worker_removal,  # Needs all attempts of the worker.
@@ -155,15 +155,24 @@ class MeshPlugin(SchedulerPlugin):
                 lifecycle.preemption.before_worker_removal,  # Counts the remaining tasks as failed.
                 *([shuffle.before_worker_removal] if shuffle else []),
             ),
-            before_task_finished=(duplicates.drop_if_cancelled, recovery.quorum.hold_result, duplicates.promote_winner),
+            before_task_finished=(
+                adoption.consume_result,
+                duplicates.drop_if_cancelled,
+                recovery.quorum.hold_result,
+                duplicates.promote_winner,
+            ),
             before_task_erred=(
+                adoption.consume_failure,
                 duplicates.drop_if_cancelled,
                 duplicates.consume_error,
                 *([shuffle.restart_on_error] if shuffle else []),
                 recovery.workspace.prepare_retry,
                 recovery.failures.record_error,
             ),
-            before_reschedule=(duplicates.consume_reschedule,),
+            before_reschedule=(adoption.consume_failure, duplicates.consume_reschedule),
+            before_secession=(adoption.record_secession,),
+            before_new_tasks=(adoption.before_new_tasks,),
+            before_scatter=(adoption.before_scatter,),
             before_graph=(self.jobs.record_source,),
             before_status_report=(lifecycle.eligibility.record_status,),
             after_heartbeat=(lifecycle.heartbeats.read,),
@@ -229,11 +238,12 @@ class MeshPlugin(SchedulerPlugin):
         self.allocation.reporter.check_soon()
 
     def add_worker(self, scheduler: Scheduler, worker: str) -> None:
-        """Register a new worker, and reattach any tasks that it still runs."""
+        """Register a new worker, and adopt or reattach any work that it has kept."""
         ws = scheduler.workers[worker]
         info = WorkerInfo(ws, ws.address, str(ws.name), ws.status.name, executors=parse_executors(ws.metrics))
         self.lifecycle.heartbeats.read(ws)
         self.registry.add(info)
+        self.recovery.adoption.on_worker_added(ws)
         self.lifecycle.reattachment.on_worker_added(info)
         self.membership_changed(info, False)
 

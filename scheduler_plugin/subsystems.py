@@ -34,6 +34,7 @@ from computemesh.scheduler_plugin.placement.policy import PlacementPolicy
 from computemesh.scheduler_plugin.placement.queue import ConstrainedQueue, EventReporter
 from computemesh.scheduler_plugin.placement.slots import SlotTracker
 from computemesh.scheduler_plugin.placement.stealing import StealingPolicy
+from computemesh.scheduler_plugin.recovery.adoption import Adoption
 from computemesh.scheduler_plugin.recovery.attempts import DuplicateAttempts
 from computemesh.scheduler_plugin.recovery.checkpoints import CheckpointTracker
 from computemesh.scheduler_plugin.recovery.failure_attribution import FailureAttribution
@@ -160,6 +161,7 @@ class RecoverySubsystem:
         )
         self.replicator = ResultReplicator(adapter, registry, policy, ReplicationConfig.from_config())
         self.workspace = WorkspaceRetry(scheduler, registry, placement.queue)
+        self.adoption = Adoption(adapter, registry, constraints)
 
         replicas = ReplicaPlacement(scheduler, registry, self.duplicates, self.replicator)
         adapter.override_replica_placement(replicas.find_recipient, replicas.find_dropper)
@@ -172,6 +174,7 @@ class RecoverySubsystem:
 
     def on_worker_removed(self, info: WorkerInfo) -> None:
         """Replace the checkpoints, replica attempts and result replicas that the worker had."""
+        self.adoption.on_worker_removed(info.address)
         self.checkpoints.on_worker_removed(info.address)
         self.speculation.on_worker_removed()
         self.replicator.on_worker_removed()
@@ -179,6 +182,7 @@ class RecoverySubsystem:
     def tick(self) -> None:
         """Check timeouts, detect stragglers and retry pending copies."""
         self.attribution.review_deaths()
+        self.adoption.tick()
         self.failures.flush_events()
         self.duplicates.prune_cancelled()
         self.speculation.start_duplicates()
@@ -292,6 +296,8 @@ class AllocationSubsystem:
         self.demand.get_attempt_workers = recovery.duplicates.get_run_ids
         self.demand.needs_second_worker = self._needs_second_worker
         self.demand.get_storage_nodes = self._get_storage_nodes
+        self.demand.get_adoption_nodes = recovery.adoption.get_nodes
+        self.demand.is_recovering = lambda: recovery.adoption.holding
         lifecycle.migration.target_requested.connect(self.reporter.check_soon)
 
     def _needs_second_worker(self) -> bool:
@@ -303,7 +309,8 @@ class AllocationSubsystem:
         shuffle = self._adapter.scheduler.extensions.get("shuffle")
         for run in shuffle.active_shuffles.values() if shuffle is not None else ():
             addresses |= run.participating_workers
-        return self._snapshots.get_holders() | {workers[address].name for address in addresses if address in workers}
+        names = {workers[address].name for address in addresses if address in workers}
+        return names | self._snapshots.get_holders()
 
 
 class DiagnosticsSubsystem:

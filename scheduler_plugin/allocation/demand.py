@@ -67,6 +67,9 @@ class DemandTracker:
         """Whether checkpoints, snapshots or results must be replicated."""
         self.get_storage_nodes: Callable[[], Iterable[str]] = tuple
         """The nodes that store data other than results."""
+        self.get_adoption_nodes: Callable[[], Iterable[str]] = tuple
+        """The nodes that may have work of a previous scheduler, even if their workers have not registered."""
+        self.is_recovering: Callable[[], bool] = bool
 
     def add(self, ts: TaskState) -> None:
         """Track a task with requirements or restrictions that has become runnable or has started."""
@@ -92,20 +95,19 @@ class DemandTracker:
         unfinished = len(scheduler.queued) + len(scheduler.unrunnable)
         unfinished += sum(len(info.worker.processing) for info in workers)
         storage = set(self.get_storage_nodes())
+        # A seceded task needs no slot, but its worker must stay.
+        data_nodes = [
+            info.name for info in workers if info.worker.has_what or info.worker.long_running or info.name in storage
+        ]
         return DemandReport(
             demand=_merge(self._iter_demand(unfinished)),
             busy={info.name: busy for info in workers if (busy := _count_busy_slots(info))},
-            # A seceded task needs no slot, but its worker must stay.
-            data_nodes=tuple(
-                info.name
-                for info in workers
-                if info.worker.has_what or info.worker.long_running or info.name in storage
-            ),
+            data_nodes=tuple(dict.fromkeys([*data_nodes, *sorted(self.get_adoption_nodes())])),
             # Dask also lists datasets, queues and variables as clients. They have no connection.
             clients=sum(
                 name in scheduler.clients and not name.startswith(TASK_CLIENT_PREFIX) for name in scheduler.client_comms
             ),
-            retained=unfinished > 0 or self._has_datasets(),
+            retained=unfinished > 0 or self.is_recovering() or self._has_datasets(),
         )
 
     def _iter_demand(self, unfinished: int) -> Iterator[Demand]:

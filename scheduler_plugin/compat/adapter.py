@@ -85,6 +85,11 @@ class SchedulerListeners:
     before_task_finished: Sequence[MessageFilter]
     before_task_erred: Sequence[MessageFilter]
     before_reschedule: Sequence[MessageFilter]
+    before_secession: Sequence[MessageFilter]
+    before_new_tasks: Sequence[Callable[[Collection[Key]], None]]
+    """Called with the keys that a graph defines."""
+    before_scatter: Sequence[Callable[[Mapping[Key, Collection[str]]], None]]
+    """Called with the workers that have received each key."""
     before_graph: Sequence[Callable[[tuple[SourceCode, ...]], None]]
     """Called with the client code that submitted the graph, which Dask does not pass to plugins."""
     before_status_report: Sequence[Callable[[str, str], None]]
@@ -217,6 +222,7 @@ class SchedulerAdapter:
         scheduler, patches = self.scheduler, self.patches
         original_remove = scheduler.remove_worker
         original_create = scheduler._create_taskstate_from_graph
+        original_update = scheduler.update_data
         original_heartbeat = scheduler.handlers["heartbeat_worker"]
         original_status = scheduler.stream_handlers["worker-status-change"]
         original_who_has = scheduler.stream_handlers["request-refresh-who-has"]
@@ -232,7 +238,14 @@ class SchedulerAdapter:
         def create_tasks(*, code: tuple[SourceCode, ...] = (), **graph: Any) -> object:
             for listener in listeners.before_graph:
                 listener(code)
+            for key_listener in listeners.before_new_tasks:
+                key_listener(graph["dsk"])
             return original_create(code=code, **graph)
+
+        def update_data(*, who_has: dict[Key, list[str]], **details: Any) -> None:
+            for listener in listeners.before_scatter:
+                listener(who_has)
+            original_update(who_has=who_has, **details)
 
         def handle_heartbeat(*, address: str, **message: object) -> object:
             reply = original_heartbeat(address=address, **message)
@@ -253,6 +266,8 @@ class SchedulerAdapter:
 
         patches.patch_method(scheduler, "remove_worker", remove_worker)
         patches.patch_method(scheduler, "_create_taskstate_from_graph", create_tasks)
+        patches.patch_method(scheduler, "update_data", update_data)
+        patches.patch_handler(scheduler.handlers, "update_data", update_data)
         patches.patch_handler(scheduler.handlers, "unregister", remove_worker)
         patches.patch_handler(scheduler.handlers, "heartbeat_worker", handle_heartbeat)
         patches.patch_handler(scheduler.stream_handlers, "worker-status-change", handle_status)
@@ -260,6 +275,7 @@ class SchedulerAdapter:
         self._filter_stream("task-finished", listeners.before_task_finished)
         self._filter_stream("task-erred", listeners.before_task_erred)
         self._filter_stream("reschedule", listeners.before_reschedule)
+        self._filter_stream("long-running", listeners.before_secession)
 
     def _filter_stream(self, op: str, filters: Sequence[MessageFilter]) -> None:
         original = self.scheduler.stream_handlers[op]

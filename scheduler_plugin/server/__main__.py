@@ -25,6 +25,7 @@ from computemesh import config
 from computemesh.exceptions import ComputeMeshError
 from computemesh.protocol.scheduler import ConfigureScheduler
 from computemesh.runtime.cluster import add_package_directory
+from computemesh.scheduler_plugin.compat.restore import use_unique_run_ids
 from computemesh.scheduler_plugin.compat.versions import ignore_python_patch_version
 from computemesh.scheduler_plugin.diagnostics.dashboard import DaskDashboardServer
 from computemesh.scheduler_plugin.plugin import MeshPlugin
@@ -116,6 +117,7 @@ async def serve(
     """
     install_steady_clock()
     ignore_python_patch_version()
+    use_unique_run_ids()
     add_package_directory(directory / "packages")
     link = DriverLink(link_socket)
     configuration = await link.open()
@@ -127,6 +129,7 @@ async def serve(
         link.list_plots = DaskDashboardServer(scheduler, plots_socket).list_plots
     async with scheduler:
         await scheduler.register_scheduler_plugin(plugin, idempotent=True)
+        plugin.recovery.adoption.expect(configuration.nodes, is_restart=configuration.previous_starts > 0)
         ReconnectHandler(plugin.adapter, plugin.lifecycle.reattachment.can_reattach_any)  # registers itself
         ClientConnections(plugin.adapter, config.get_seconds("clusters.client-grace-period"))
         ClusterEnvVars(plugin.adapter)

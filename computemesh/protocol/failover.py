@@ -1,0 +1,82 @@
+"""The messages by which workers and clients tell a new scheduler what its predecessor knew.
+
+They travel on Dask's connections, which send tuples, sets and dictionaries as they are.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any, NamedTuple, NoReturn, TypedDict
+
+from dask.typing import Key
+
+from computemesh.exceptions import SchedulerRestartedError
+
+INVENTORY_KEY = "mesh-inventory"
+"""Key of the `Inventory` in a worker's registration metadata. The value is None on the first registration."""
+ROSTER_OP = "mesh-roster"
+"""Scheduler to workers and clients: remember the scheduler's ``id``, its ``clients``, and additional ``names``."""
+DESCRIBE_OP = "mesh_describe_failover"
+"""Client to scheduler: return the scheduler's ``id`` and ``max_restarts``, and send `ROSTER_OP` from now on."""
+RESTORE_OP = "mesh-restore"
+"""Client to scheduler: apply a `ClientState`. The reply has the numbers of ``remaining`` and ``running`` tasks."""
+PROBE_OP = "mesh-probe"
+"""Client to scheduler: reply with those of the ``keys`` that the scheduler has forgotten."""
+
+GraphMessage = Mapping[str, Any]
+"""The fields of Dask's ``update-graph`` message. Only ``expr_ser``, ``keys`` and ``span_metadata`` are required."""
+ObjectName = tuple[str, Any]
+"""The kind and the name of a queue, variable, event, lock or semaphore."""
+
+
+class StoredResult(NamedTuple):
+    """A result on a worker. `nbytes` is its size."""
+
+    key: Key
+    nbytes: int
+    typename: str
+    actor: bool
+
+
+class RunningAttempt(NamedTuple):
+    """A task that a worker runs. `process` is the name of its migratable process, or empty."""
+
+    key: Key
+    run_id: int
+    seceded: bool
+    duplicate: bool
+    process: str
+
+
+class Inventory(TypedDict):
+    """The state that a worker has kept from previous schedulers. Named tuples arrive as plain tuples."""
+
+    results: Sequence[tuple[Any, ...]]
+    running: Sequence[tuple[Any, ...]]
+    plugins: Collection[str]
+    clients: Collection[str]
+    names: Collection[ObjectName]
+
+
+class ClientState(TypedDict):
+    """The state that a client had on previous schedulers."""
+
+    graphs: Sequence[GraphMessage]
+    keys: Collection[Key]
+    """The keys of all futures."""
+    finished: Collection[Key]
+    inactive: Collection[Key]
+    """Keys that have failed or were cancelled. They do not run unless another task needs them."""
+    reused: Collection[Key]
+    """Keys that were released and submitted again. A worker may still have the result of the first submission."""
+    abandoned: Collection[Key]
+    """Keys whose graphs were left out, because the scheduler has crashed too often."""
+    calls: Sequence[tuple[str, Mapping[str, Any]]]
+    """The operations and arguments of the calls that have configured the scheduler, such as plugin registrations."""
+    topics: Collection[str]
+    names: Collection[ObjectName]
+
+
+def raise_lost(message: str) -> NoReturn:
+    """Stand in for the task of a value that cannot be computed again."""
+    raise SchedulerRestartedError(message)

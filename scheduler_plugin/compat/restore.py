@@ -1,0 +1,135 @@
+"""Dask's internals for continuing the work of a previous scheduler."""
+
+from __future__ import annotations
+
+import itertools
+import time
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any
+
+import dask.order
+from dask._task_spec import GraphNode
+from dask.typing import Key
+from distributed import metrics
+from distributed.protocol import Serialized, deserialize
+from distributed.scheduler import Recs, Scheduler, TaskState, WorkerState, _materialize_graph
+from distributed.shuffle._core import ShuffleRunSpec
+
+from computemesh.scheduler_plugin.compat.adapter import SchedulerAdapter
+
+
+def use_unique_run_ids() -> None:
+    """Number this process's task attempts and shuffle runs after those of the schedulers that started earlier."""
+    first = int(time.time() * 1e6)
+    TaskState._run_id_iterator = itertools.count(first)
+    # The generated constructor refers to this `functools.partial` object, so it is changed in place.
+    factory: Any = ShuffleRunSpec.__dataclass_fields__["run_id"].default_factory
+    factory.__setstate__((next, (itertools.count(first),), {}, None))
+
+
+def ignore_unknown_spans(adapter: SchedulerAdapter) -> None:
+    """Drop the metrics of a previous scheduler's spans. Dask would close the worker that reports them."""
+    if (spans := adapter.scheduler.extensions.get("spans")) is not None:
+        original = spans.heartbeat
+
+        def heartbeat(ws: WorkerState, data: dict[tuple[object, ...], float]) -> None:
+            original(ws, {labels: value for labels, value in data.items() if labels[1] in spans.spans})
+
+        adapter.patches.patch_method(spans, "heartbeat", heartbeat)
+
+
+def materialize(expression: Serialized) -> tuple[dict[Key, GraphNode], dict[str, dict[Key, Any]]]:
+    """Return the tasks and the annotations of a serialized graph."""
+    return _materialize_graph(deserialize(expression.header, expression.frames), False)  # type: ignore[no-untyped-call, return-value]
+
+
+@contextmanager
+def defer_transitions(scheduler: Scheduler) -> Iterator[Recs]:
+    """Collect the transitions that Dask starts in this block, instead of applying them."""
+    deferred: Recs = {}
+    vars(scheduler)["transitions"] = lambda recommendations, stimulus_id: deferred.update(recommendations)
+    try:
+        yield deferred
+    finally:
+        del vars(scheduler)["transitions"]
+
+
+@contextmanager
+def mute_reports(scheduler: Scheduler) -> Iterator[None]:
+    """Do not tell clients about the results that Dask finds in this block."""
+    vars(scheduler)["report_on_key"] = lambda **_: None
+    try:
+        yield
+    finally:
+        del vars(scheduler)["report_on_key"]
+
+
+def create_tasks(
+    scheduler: Scheduler,
+    client: str,
+    tasks: dict[Key, GraphNode],
+    annotations: dict[str, dict[Key, Any]],
+    message: Mapping[str, Any],
+    actors: list[Key],
+) -> None:
+    """Add tasks with the options of their ``update-graph`` message. The client wants none of them afterward."""
+    # Dask annotates only new tasks, but an adopted result may have to be computed again.
+    adopted = [ts for key in tasks if (ts := scheduler.tasks.get(key)) is not None and ts.run_spec is None]
+    scheduler._apply_annotations(adopted, annotations, message.get("annotations"))
+    order = message.get("internal_priority") or {}
+    if not tasks.keys() <= order.keys():
+        order = dask.order.order(tasks) if len(tasks) > 1 else dict.fromkeys(tasks, 0)
+    wanted = scheduler.clients[client].wants_what
+    unwanted = [key for key in tasks if scheduler.tasks.get(key) not in wanted]
+    scheduler._create_taskstate_from_graph(
+        start=metrics.time(),
+        dsk=tasks,  # type: ignore[arg-type]
+        keys=set(tasks),
+        ordered=order,
+        client=client,
+        annotations_by_type=annotations,
+        global_annotations=message.get("annotations"),
+        stimulus_id=f"mesh-restore-{time.time()}",
+        submitting_task=message.get("submitting_task"),
+        span_metadata=message["span_metadata"],
+        actors=actors,
+        fifo_timeout=message.get("fifo_timeout", 0),
+        code=message.get("code", ()),
+    )
+    scheduler._client_releases_keys(unwanted, scheduler.clients[client], {})
+
+
+def assign(scheduler: Scheduler, ts: TaskState, ws: WorkerState, run_id: int) -> None:
+    """Make a task that is released or pending ``processing`` on `ws`. The worker is not notified."""
+    start, stimulus_id = ts.state, f"mesh-adopt-{time.time()}"
+    if start == "queued":
+        scheduler.queued.remove(ts)
+    elif start == "no-worker":
+        del scheduler.unrunnable[ts]
+    ts.waiting_on, ts.waiters = None, {dts for dts in ts.dependents if dts.state == "waiting"}
+    for dts in ts.dependencies:
+        if dts.state != "released":
+            dts.waiters = dts.waiters or set()
+            dts.waiters.add(ts)
+    ws.add_to_processing(ts)
+    ts.processing_on, ts.run_id, ts.state = ws, run_id, "processing"
+    scheduler.acquire_resources(ts, ws)
+    scheduler.check_idle_saturated(ws)
+    if ts.actor:
+        ws.actors.add(ts)
+    for plugin in list(scheduler.plugins.values()):
+        plugin.transition(ts.key, start, "processing", stimulus_id=stimulus_id)
+
+
+def next_run_id() -> int:
+    """Return an unused run ID."""
+    return next(TaskState._run_id_iterator)
+
+
+def free_keys(scheduler: Scheduler, worker: str, keys: Collection[Key]) -> None:
+    """Make a worker cancel these tasks and delete their results."""
+    if keys and worker in scheduler.workers:
+        scheduler.worker_send(
+            worker, {"op": "free-keys", "keys": list(keys), "stimulus_id": f"mesh-free-{time.time()}"}
+        )

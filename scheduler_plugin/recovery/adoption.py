@@ -1,0 +1,402 @@
+"""Adopts the results and the running tasks that workers have kept from a previous scheduler.
+
+A worker lists them in its `Inventory`. The scheduler *holds* them until `Adoption.restore` supplies their graphs.
+Only restored graphs use held work. Any other graph discards the keys that it defines, because it may reuse a key for
+another computation.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import time
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from typing import Any, NamedTuple
+from weakref import WeakValueDictionary
+
+from dask._task_spec import Task
+from dask.typing import Key
+from distributed.protocol import pickle
+from distributed.scheduler import Recs, TaskState, WorkerState
+from distributed.utils import offload
+
+from computemesh import config
+from computemesh.exceptions import SchedulerRestartedError
+from computemesh.models.node import HarvestState, Health, Node
+from computemesh.protocol.dask_extensions import PROCESS_STARTED_OP
+from computemesh.protocol.failover import (
+    INVENTORY_KEY,
+    GraphMessage,
+    Inventory,
+    RunningAttempt,
+    StoredResult,
+    raise_lost,
+)
+from computemesh.scheduler_plugin.compat import restore, task_state
+from computemesh.scheduler_plugin.compat.adapter import SchedulerAdapter, WorkerMessage
+from computemesh.scheduler_plugin.hooks import Hook
+from computemesh.scheduler_plugin.placement.constraints import ConstraintIndex
+from computemesh.scheduler_plugin.recovery.graphs import (
+    Graph,
+    Tasks,
+    find_needed,
+    find_shuffles,
+    load_graphs,
+    merge_graphs,
+)
+from computemesh.scheduler_plugin.workers.registry import WorkerRegistry
+
+logger = logging.getLogger("computemesh.scheduler_plugin")
+
+HOLDER = "mesh-adoption"
+"""The Dask client that wants the held results."""
+HOLD_PERIOD = 30.0
+"""Seconds for which work is held after a worker has registered it. It is held longer while a client is missing."""
+MIN_WORKER_WAIT, MAX_WORKER_WAIT = 2.0, 10.0
+"""Seconds to wait for the worker of any node, and for a worker that is likely to register."""
+MIN_DATA_WAIT, MAX_DATA_WAIT = 3.0, 30.0
+"""Seconds to wait for a value without a graph. Another client may restore it, or a late worker may have it."""
+POLL_INTERVAL = 0.02  # seconds
+_PENDING_STATES = frozenset({"waiting", "queued", "no-worker"})
+
+
+class Progress(NamedTuple):
+    """The numbers of restored tasks that have not started, and that are running."""
+
+    remaining: int
+    running: int
+
+
+def should_wait(node: Node | None, elapsed: float) -> bool:
+    """Return whether to wait for a node's worker, `elapsed` seconds after the scheduler has started."""
+    if node is None or node.sample is None:  # The driver has restarted, and the agent has not reconnected yet.
+        return elapsed < MAX_WORKER_WAIT
+    is_likely = node.health is Health.ALIVE and node.harvest is HarvestState.AVAILABLE and bool(node.worker)
+    return elapsed < (MAX_WORKER_WAIT if is_likely else MIN_WORKER_WAIT)
+
+
+class Adoption:
+    """Holds the work that workers have kept, and connects it to the graphs that clients and named jobs restore."""
+
+    def __init__(self, adapter: SchedulerAdapter, registry: WorkerRegistry, constraints: ConstraintIndex) -> None:
+        self._adapter, self._scheduler = adapter, adapter.scheduler
+        self._registry, self._constraints = registry, constraints
+        self._started_at, self._held_until = time.monotonic(), -math.inf
+        self._is_restart = self._restoring = False
+        self._absent_nodes: set[str] = set()
+        self._running: dict[Key, tuple[WorkerState, RunningAttempt]] = {}
+        """The held attempts."""
+        self._restored: WeakValueDictionary[Key, TaskState] = WeakValueDictionary()
+        """The tasks that may use the work of a late worker."""
+        self.awaits_clients: Callable[[], bool] = bool
+        """Whether a client of the previous scheduler may still return."""
+        self.inventory_received: Hook[WorkerState, Inventory] = Hook()
+        restore.ignore_unknown_spans(adapter)
+
+    def expect(self, nodes: Iterable[str], is_restart: bool) -> None:
+        """Set the nodes whose workers may have kept work."""
+        self._absent_nodes, self._is_restart = set(nodes), is_restart
+        if is_restart:
+            self._held_until = time.monotonic() + HOLD_PERIOD
+
+    async def wait_for_workers(self) -> None:
+        """Return when the surviving workers have registered their results, or at once on a cluster's first start."""
+        while self._is_restart and self._awaits_workers():  # noqa: ASYNC110 - this also depends on the time
+            await asyncio.sleep(POLL_INTERVAL)
+
+    def _awaits_workers(self) -> bool:
+        elapsed = time.monotonic() - self._started_at
+        return any(should_wait(self._registry.nodes.get(name), elapsed) for name in self._absent_nodes)
+
+    @property
+    def holding(self) -> bool:
+        """Whether workers or clients of a previous scheduler may still return."""
+        return time.monotonic() < self._held_until or self.awaits_clients()
+
+    def get_nodes(self) -> set[str]:
+        """Return the nodes whose workers must stay, although Dask knows of no work there."""
+        return {str(ws.name) for ws, _ in self._running.values()} | (self._absent_nodes if self.holding else set())
+
+    def tick(self) -> None:
+        """Discard the work that nobody has claimed in time."""
+        if (self._running or HOLDER in self._scheduler.clients) and not self.holding:
+            self._discard(list(self._running))
+            self._scheduler.remove_client(HOLDER)
+
+    # Workers
+
+    def on_worker_added(self, ws: WorkerState) -> None:
+        """Adopt the work that a new worker lists."""
+        self._absent_nodes.discard(str(ws.name))
+        inventory: Inventory | None = (ws.extra or {}).get(INVENTORY_KEY)
+        if inventory is None:
+            return
+        ws.extra[INVENTORY_KEY] = None  # Dask sends the metadata to each client that asks for the workers.
+        self._is_restart, self._held_until = True, time.monotonic() + HOLD_PERIOD
+        self.inventory_received(ws, inventory)
+        self._add_results(ws, [StoredResult(*result) for result in inventory["results"]])
+        for attempt in inventory["running"]:
+            self._add_attempt(ws, RunningAttempt(*attempt))
+        counts = len(inventory["results"]), len(inventory["running"])
+        logger.info("Worker %s has kept %d results and %d running tasks", ws.name, *counts)
+
+    def on_worker_removed(self, address: str) -> None:
+        """Forget the worker's held attempts."""
+        self._running = {key: entry for key, entry in self._running.items() if entry[0].address != address}
+
+    def _add_results(self, ws: WorkerState, results: Sequence[StoredResult]) -> None:
+        scheduler, unwanted = self._scheduler, []
+        new = {result.key: result.nbytes for result in results if result.key not in scheduler.tasks}
+        self._discard(self._running.keys() & new)
+        for key, nbytes in new.items():
+            ts = self._restored[key] = scheduler.new_task(key, None, "memory")
+            ts.set_nbytes(nbytes)
+        with restore.mute_reports(scheduler):
+            scheduler.client_desires_keys(new, HOLDER)
+        for result in results:
+            known = scheduler.tasks.get(result.key)
+            if known is None or self._restored.get(result.key) is not known or (known.actor and known.who_has):
+                unwanted.append(result.key)
+            elif known.state == "memory":
+                known.type, known.actor = result.typename, result.actor
+                scheduler.add_replica(known, ws)
+                if result.actor:
+                    ws.actors.add(known)
+            elif self._take_over(known, ws, run_id := restore.next_run_id()):
+                details: dict[str, Any] = {"nbytes": result.nbytes, "typename": result.typename, "type": None}
+                self._adapter.original.handle_task_finished(
+                    known.key, ws.address, f"mesh-adopt-{run_id}", run_id=run_id, metadata={}, startstops=[], **details
+                )
+            else:
+                unwanted.append(result.key)
+        restore.free_keys(scheduler, ws.address, unwanted)
+
+    def _add_attempt(self, ws: WorkerState, attempt: RunningAttempt) -> None:
+        key = attempt.key
+        if (ts := self._scheduler.tasks.get(key)) is not None:
+            is_ready = all(dependency.state == "memory" for dependency in ts.dependencies)
+            if self._restored.get(key) is ts and is_ready and self._attach(ts, ws, attempt):
+                return
+        elif key not in self._running or self._running[key][1].duplicate:
+            self._discard([key])
+            self._running[key] = ws, attempt
+            return
+        restore.free_keys(self._scheduler, ws.address, [key])
+
+    def _take_over(self, ts: TaskState, ws: WorkerState, run_id: int) -> bool:
+        """Make `run_id` on `ws` the attempt of a task that is needed. Return False if the task is not needed."""
+        scheduler, previous = self._scheduler, ts.processing_on
+        if previous is not None and not ts.actor:
+            if (stealing := scheduler.extensions.get("stealing")) is not None:
+                stealing.transition(ts.key, "processing", "released")
+            self._constraints.release(ts.key)
+            task_state.reassign(scheduler, ts, ws, run_id)
+            if previous is not ws:
+                restore.free_keys(scheduler, previous.address, [ts.key])
+            scheduler.check_idle_saturated(previous)
+            scheduler.check_idle_saturated(ws)
+        elif ts.state in _PENDING_STATES or (ts.state == "released" and self._restoring):
+            restore.assign(scheduler, ts, ws, run_id)
+        else:
+            return False
+        return True
+
+    def _attach(self, ts: TaskState, ws: WorkerState, attempt: RunningAttempt) -> bool:
+        if not self._take_over(ts, ws, attempt.run_id):
+            return False
+        if (info := self._registry.workers.get(ws.address)) is not None:
+            self._constraints.reserve(ts.key, info)
+        if attempt.seceded:
+            task_state.release_slot(self._scheduler, ts, ws)
+        if attempt.process:
+            handler = self._scheduler.stream_handlers[PROCESS_STARTED_OP]
+            handler(key=ts.key, run_id=attempt.run_id, name=attempt.process, worker=ws.address)
+        return True
+
+    def _is_held(self, message: WorkerMessage) -> bool:
+        entry = self._running.get(message["key"]) if self._running else None
+        return entry is not None and entry[0].address == message.get("worker")
+
+    def consume_result(self, message: WorkerMessage) -> bool:
+        """Adopt the result of a held attempt."""
+        if not self._is_held(message):
+            return False
+        ws, attempt = self._running.pop(message["key"])
+        self._add_results(ws, [StoredResult(attempt.key, message["nbytes"], message["typename"], actor=False)])
+        return True
+
+    def consume_failure(self, message: WorkerMessage) -> bool:
+        """Forget a held attempt that has failed. Its task runs again when its graph is restored."""
+        if held := self._is_held(message):
+            self._discard([message["key"]])
+        return held
+
+    def record_secession(self, message: WorkerMessage) -> None:
+        """Note that a held attempt has given up its slot."""
+        if self._is_held(message):
+            ws, attempt = self._running[message["key"]]
+            self._running[attempt.key] = ws, attempt._replace(seceded=True)
+
+    # Graphs
+
+    def before_new_tasks(self, keys: Collection[Key]) -> None:
+        """Discard the held work for the keys that a new graph defines."""
+        if not self._restoring and (self._running or HOLDER in self._scheduler.clients):
+            self._discard(keys)
+
+    def _discard(self, keys: Collection[Key]) -> None:
+        for key in [key for key in keys if key in self._running]:
+            restore.free_keys(self._scheduler, self._running.pop(key)[0].address, [key])
+        if HOLDER in self._scheduler.clients and (known := [key for key in keys if key in self._scheduler.tasks]):
+            self._scheduler.client_releases_keys(known, HOLDER)
+
+    async def restore(
+        self,
+        client: str,
+        graphs: Sequence[GraphMessage],
+        keys: Collection[Key],
+        *,
+        finished: Collection[Key] = (),
+        inactive: Collection[Key] = (),
+        reused: Collection[Key] = (),
+        abandoned: Collection[Key] = (),
+    ) -> Progress:
+        """Wait for the workers, make `client` want `keys`, and compute only what the workers do not have.
+
+        A key that is needed, but is neither in a graph nor on a worker, fails with `SchedulerRestartedError`.
+
+        Parameters
+        ----------
+        client : str
+            The name of a Dask client. It need not be connected.
+        graphs : sequence of GraphMessage
+            The graphs that define `keys` and their inputs, in the order of their submission.
+        keys, finished, inactive, reused, abandoned : collection of Key
+            See `computemesh.protocol.failover.ClientState`.
+        """
+        scheduler, self._is_restart = self._scheduler, True
+        loaded = await offload(load_graphs, graphs)
+        tasks, owned = await offload(merge_graphs, loaded, keys)
+        finished, abandoned, active = set(finished), set(abandoned), set(keys).difference(inactive)
+        for key in [key for graph in loaded for key in graph.actors if key in finished]:
+            tasks.pop(key, None)  # A new instance would not have the actor's state.
+        await self.wait_for_workers()
+        await self._wait_for_data(tasks, active, abandoned)
+
+        self._discard(reused)
+        excluded = {*reused, *self._discard_shuffles(tasks, active)}
+        needed = find_needed(tasks, active, self._is_available)
+        referenced = {*keys, *(dependency for task in tasks.values() for dependency in task.dependencies)}
+        lost = {key: _explain_loss(key, key in abandoned) for key in referenced if not self._is_defined(tasks, key)}
+        tasks |= {key: Task(key, raise_lost, text) for key, text in lost.items()}
+        self._restoring = True
+        try:
+            recommendations = self._create_tasks(client, loaded, tasks, owned)
+            scheduler.client_desires_keys(keys, client)
+            self._restored.update((key, scheduler.tasks[key]) for key in tasks.keys() - excluded)
+            self._discard(self._running.keys() & tasks.keys() - needed)
+            running = self._attach_all(needed)
+        finally:
+            self._restoring = False
+        for key in lost.keys() & needed - running:
+            ts, recommendations[key] = scheduler.tasks[key], "erred"
+            ts.exception, ts.exception_text = pickle.dumps(SchedulerRestartedError(lost[key])), lost[key]
+            ts.exception_blame = ts
+        scheduler.transitions(recommendations, f"mesh-restore-{time.time()}")
+        self._start(active)
+        # Another client may still need a value that cannot be computed again, so such a value stays held.
+        self._discard(
+            [key for key in tasks if key in active or (key in scheduler.tasks and scheduler.tasks[key].waiters)]
+        )
+        lost_results = [key for key in finished & needed if scheduler.tasks[key].state != "erred"]
+        scheduler.send_all({client: [{"op": "lost-data", "key": key} for key in lost_results]}, {})
+        return Progress(len(needed) - len(running), len(running))
+
+    def _is_available(self, key: Key) -> bool:
+        return (ts := self._scheduler.tasks.get(key)) is not None and ts.state != "released"
+
+    def _is_defined(self, tasks: Tasks, key: Key) -> bool:
+        return key in tasks or key in self._scheduler.tasks
+
+    async def _wait_for_data(self, tasks: Tasks, keys: Collection[Key], abandoned: Collection[Key]) -> None:
+        start = time.monotonic()
+        while any(
+            not self._is_defined(tasks, key) and key not in abandoned
+            for key in find_needed(tasks, keys, self._is_available)
+        ):
+            nodes = self._registry.nodes
+            is_late = any(name in nodes and nodes[name].health is not Health.DEAD for name in self._absent_nodes)
+            if time.monotonic() - start > (MAX_DATA_WAIT if is_late else MIN_DATA_WAIT):
+                return
+            await asyncio.sleep(10 * POLL_INTERVAL)
+
+    def _discard_shuffles(self, tasks: Tasks, keys: Collection[Key]) -> set[Key]:
+        """Discard and return the tasks that belong to a shuffle run of a previous scheduler."""
+        shuffles = find_shuffles(tasks)
+        stale = {key for barrier, (transfers, _) in shuffles.items() for key in (barrier, *transfers)}
+        self._discard(stale)
+        # As in Dask, a shuffle that restarts computes all of its outputs again.
+        while restarted := shuffles and shuffles.keys() & find_needed(tasks, keys, self._is_available):
+            outputs = {key for barrier in restarted for key in shuffles.pop(barrier)[1]}
+            self._discard(outputs)
+            stale |= outputs
+        return stale
+
+    def _create_tasks(self, client: str, graphs: list[Graph], tasks: Tasks, owned: list[list[Key]]) -> Recs:
+        """Create all tasks without starting any. Return the transitions of those whose inputs have failed."""
+        scheduler, remaining = self._scheduler, dict(tasks)
+        scheduler.client_desires_keys((), client)
+        with restore.defer_transitions(scheduler) as deferred, restore.mute_reports(scheduler):
+            for graph, keys in zip(graphs, owned, strict=True):
+                subset = {key: remaining.pop(key) for key in find_needed(remaining, keys, lambda k: k not in remaining)}
+                if subset:
+                    actors = [key for key in graph.actors if key in subset and subset[key] is graph.tasks.get(key)]
+                    restore.create_tasks(scheduler, client, subset, graph.annotations, graph.message, actors)
+            if remaining:
+                restore.create_tasks(scheduler, client, remaining, {}, {"span_metadata": {"collections": []}}, [])
+        return {key: state for key, state in deferred.items() if state == "erred" and not self._is_available(key)}
+
+    def _attach_all(self, needed: set[Key]) -> set[Key]:
+        """Attach the held attempts of the needed tasks, and return their keys."""
+        attached = set()
+        for key in self._running.keys() & needed:
+            ts = self._scheduler.tasks[key]
+            if all(dependency.state == "memory" for dependency in ts.dependencies):
+                self._attach(ts, *self._running.pop(key))
+                attached.add(key)
+            else:
+                self._discard([key])
+        return attached
+
+    def _start(self, keys: Iterable[Key]) -> None:
+        tasks = self._scheduler.tasks
+        released = [tasks[key] for key in keys if tasks[key].state == "released"]
+        # Dask applies the last recommendation first.
+        released.sort(key=task_state.get_priority, reverse=True)
+        self._scheduler.transitions({ts.key: "waiting" for ts in released}, f"mesh-restore-{time.time()}")
+
+    def before_scatter(self, who_has: Mapping[Key, Collection[str]]) -> None:
+        """Replace a held value or the error of a lost one, when its key is scattered to these workers."""
+        scheduler = self._scheduler
+        for key in filter(self._restored.__contains__, who_has):
+            ts = scheduler.tasks.get(key)
+            if ts is not None and isinstance(ts.run_spec, Task) and ts.run_spec.func is raise_lost:
+                ts.run_spec = ts.exception = ts.exception_blame = None
+            elif ts is not None and not ts.waiters and ts.who_wants == {scheduler.clients.get(HOLDER)}:
+                for ws in [ws for ws in ts.who_has or () if ws.address not in who_has[key]]:
+                    scheduler.remove_replica(ts, ws)
+                    restore.free_keys(scheduler, ws.address, [key])
+
+
+def _explain_loss(key: Key, is_abandoned: bool) -> str:
+    if is_abandoned:
+        return (
+            f"Task {key!r} was not submitted again, because the scheduler kept crashing without any progress "
+            f"(clusters.max-scheduler-restarts is {config.get('clusters.max-scheduler-restarts')}). Run "
+            "`mesh clusters logs` to see why. If it ran out of memory, use fewer tasks or smaller arguments."
+        )
+    return (
+        f"The scheduler was restarted, and no worker has kept the value of {key!r}. Scattered data and actors cannot "
+        "be computed again. Scatter or submit the value again."
+    )

@@ -1,0 +1,96 @@
+"""Merges the graphs that were submitted to a previous scheduler. These functions change no state.
+
+Submitting the graphs one by one would compute released inputs again, although only their dependents are needed.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from dask._task_spec import Alias, GraphNode
+from dask.typing import Key
+from distributed.shuffle._core import id_from_key
+
+from computemesh.protocol.failover import GraphMessage
+from computemesh.scheduler_plugin.compat import restore
+
+logger = logging.getLogger("computemesh.scheduler_plugin")
+
+Tasks = dict[Key, GraphNode]
+
+
+@dataclass(frozen=True, slots=True)
+class Graph:
+    """A submitted graph with its tasks, and its annotations by name and key."""
+
+    message: GraphMessage
+    tasks: Tasks
+    annotations: dict[str, dict[Key, Any]]
+
+    @property
+    def actors(self) -> Collection[Key]:
+        """The keys that are actors."""
+        actors = self.message.get("actors")
+        keys: Collection[Key] = self.message["keys"] if actors is True else actors or ()
+        return keys
+
+
+def load_graphs(messages: Iterable[GraphMessage]) -> list[Graph]:
+    """Deserialize graphs, which runs user code. A graph that fails is left out, so its keys count as lost."""
+    graphs = []
+    for message in messages:
+        try:
+            graphs.append(Graph(message, *restore.materialize(message["expr_ser"])))
+        except Exception:
+            logger.exception("Cannot load a graph of the previous scheduler")
+    return graphs
+
+
+def merge_graphs(graphs: Sequence[Graph], keys: Iterable[Key]) -> tuple[Tasks, list[list[Key]]]:
+    """Return the tasks that `keys` depend on, and for each graph the keys that it defines.
+
+    As in Dask, the first definition of a key counts. The exception is an output of a later graph, which reuses the key.
+    """
+    owners: dict[Key, int] = {}
+    for index, graph in reversed(list(enumerate(graphs))):
+        owners.update(dict.fromkeys(graph.tasks, index))
+    for index, graph in enumerate(graphs):
+        owners.update((key, index) for key in graph.message["keys"] if key in graph.tasks)
+    merged = {key: graphs[index].tasks[key] for key, index in owners.items()}
+    tasks = {key: merged[key] for key in find_needed(merged, keys) if key in merged}
+    owned: list[list[Key]] = [[] for _ in graphs]
+    for key in tasks:
+        owned[owners[key]].append(key)
+    return tasks, owned
+
+
+def find_needed(
+    tasks: Mapping[Key, GraphNode], keys: Iterable[Key], is_available: Callable[[Key], bool] = lambda key: False
+) -> set[Key]:
+    """Return `keys` and their direct and indirect dependencies, without available keys and what only those need."""
+    needed: set[Key] = set()
+    pending = list(keys)
+    while pending:
+        if (key := pending.pop()) not in needed and not is_available(key):
+            needed.add(key)
+            if key in tasks:
+                pending += tasks[key].dependencies
+    return needed
+
+
+def find_shuffles(tasks: Mapping[Key, GraphNode]) -> dict[Key, tuple[set[Key], set[Key]]]:
+    """Return the transfer tasks and the output tasks of each P2P shuffle, by the key of its barrier."""
+    shuffles: dict[Key, tuple[set[Key], set[Key]]] = {key: (set(), set()) for key in tasks if id_from_key(key)}
+    for barrier, (transfers, _) in shuffles.items():
+        pending = list(tasks[barrier].dependencies)
+        while pending:
+            transfers.add(key := pending.pop())
+            if isinstance(tasks.get(key), Alias):  # A fused transfer task reaches its barrier through an alias.
+                pending += tasks[key].dependencies
+    for key, task in tasks.items() if shuffles else ():
+        for barrier in shuffles.keys() & task.dependencies:
+            shuffles[barrier][1].add(key)
+    return shuffles
