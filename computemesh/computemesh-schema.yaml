@@ -37,10 +37,20 @@ properties:
               Announce the driver with multicast DNS, so that `mesh join` needs no address on the local network.
             type: boolean
           scheduler-orphan-timeout:
-            description: How long the scheduler and its tasks keep running after the driver has crashed.
+            description: How long a scheduler keeps running without a leader, for example after the driver has stopped.
             type: [string, number]
             format: duration
             minimum: 0
+          lease:
+            description: How long the other drivers wait before they replace a leader that does not renew its lease.
+            type: [string, number]
+            format: duration
+            minimum: 2
+          failover-timeout:
+            description: How long a driver may be offline before its schedulers restart on other drivers.
+            type: [string, number]
+            format: duration
+            minimum: 3
           sandbox:
             description: Sandbox of the scheduler process. `auto` selects the strongest one that works.
             enum: [auto, bubblewrap, landlock, seccomp, "off", false]

@@ -8,6 +8,8 @@ computemesh:
     scheduler-port: 8791
     announce: true
     scheduler-orphan-timeout: 5 minutes
+    lease: 3 s
+    failover-timeout: 15 s
     sandbox: auto
     heartbeat-interval: 2 s
     suspected-after: 3

@@ -8,40 +8,56 @@ import datetime
 import errno
 import json
 import logging.handlers
-import os
-import shutil
+import re
 import signal
 import socket
 import tempfile
+import time
 from collections.abc import Callable, Iterator
 from dataclasses import asdict, dataclass, field, replace
+from functools import partial
 from pathlib import Path
 
 from tornado.netutil import bind_sockets
 
 from computemesh import config
+from computemesh._version import __version__
 from computemesh.driver.api.server import ApiServer
-from computemesh.driver.auth.ca import open_authority
+from computemesh.driver.auth.ca import ensure_identity, open_authority
 from computemesh.driver.auth.lockout import LockoutPolicy
+from computemesh.driver.auth.secret import open_secret
 from computemesh.driver.auth.service import AuthConfig, LocalIdentity
+from computemesh.driver.clusters.host import LocalHost
 from computemesh.driver.clusters.router import raise_file_limit
-from computemesh.driver.clusters.router_process import run_router, stop_previous_router
+from computemesh.driver.clusters.router_process import ROUTER_FILE, run_router, stop_router
 from computemesh.driver.clusters.sandboxes import SchedulerSandboxes
-from computemesh.driver.core import Driver, SchedulerConfig
+from computemesh.driver.core import SCHEDULER_LOGGER, Driver
 from computemesh.driver.dashboard.endpoint import DashboardEndpoint
+from computemesh.driver.environments.wheels import WheelStore
+from computemesh.driver.leadership.bundle import install_keys, read_bundle
+from computemesh.driver.leadership.elector import Elector, name_candidate
+from computemesh.driver.leadership.membership import LocalDriver
 from computemesh.driver.nodes.announcement import announce
-from computemesh.driver.routes import create_api_application, create_dashboard_application
-from computemesh.driver.state.recovery import open_journal
-from computemesh.driver.state.storage import get_local_path
+from computemesh.driver.process import DriverProcess, ProcessCallbacks
+from computemesh.driver.shutdown import find_socket_directory, stop_processes
+from computemesh.driver.state.election import open_election
+from computemesh.driver.state.errors import StoreUnavailableError
+from computemesh.driver.state.model import DriverRecord
+from computemesh.driver.state.recovery import check_home, has_authority, open_journal
+from computemesh.driver.state.storage import Storage, get_local_path, open_storage
+from computemesh.driver.state.store import StateStore
+from computemesh.environments.builder import EnvironmentBuilder, default_directory
 from computemesh.exceptions import ConfigurationError, DriverError
-from computemesh.net.address import format_address, parse_networks
+from computemesh.net.address import format_address, parse_address, parse_networks
 from computemesh.net.discovery import local_tailscale_address, local_tailscale_name, tailscale_status
-from computemesh.sandbox.scheduler import choose_sandbox
+from computemesh.sandbox.scheduler import SchedulerSandbox, choose_sandbox
 from computemesh.sandbox.selection import configured_layer
 from computemesh.sandbox.users import SandboxUsers
 from computemesh.security.certificates import Role
-from computemesh.security.credentials import write_private
+from computemesh.security.credentials import Identity, load_identity, write_private
 from computemesh.utils.concurrency import LockHeldError, file_lock
+
+logger = logging.getLogger(__name__)
 
 LISTEN_CONFIG_FILE = Path("driver", "listen.json")
 WILDCARD_HOSTS = ("", "0.0.0.0", "::")  # noqa: S104 - only compared
@@ -101,109 +117,218 @@ def use_tailscale(listen: ListenConfig) -> ListenConfig:
     return replace(listen, host=address, name=local_tailscale_name(status) or address)
 
 
+def install_bundle(listen: ListenConfig, file: Path) -> ListenConfig:
+    """Store the keys from the result of ``mesh drivers add``, and return `listen` with its URLs."""
+    bundle = read_bundle(file)
+    with lock_home(listen.home):
+        install_keys(bundle, listen.home / "driver")
+    return replace(listen, state=bundle.state, election=bundle.election, storage=bundle.storage)
+
+
+class HomeLockedError(ConfigurationError):
+    """A driver is running in the home directory."""
+
+
 @contextlib.contextmanager
 def lock_home(home: Path) -> Iterator[None]:
-    """Lock the home directory. Raise `ConfigurationError` if another driver holds the lock."""
+    """Lock the home directory. Raise `HomeLockedError` if another driver holds the lock."""
     try:
         with file_lock(home / "driver" / "lock"):
             yield
     except LockHeldError as error:
-        raise ConfigurationError(
+        raise HomeLockedError(
             f"Another driver (process {error.holder or '?'}) is using {home}. Stop it, or use another --home."
         ) from None
 
 
-def create_driver(listen: ListenConfig, now: datetime.datetime) -> Driver:
-    """Create a driver without starting it. The first call for a home creates the journal, CA and identities."""
-    home, directory = listen.home, listen.home / "driver"
+def create_local_driver(listen: ListenConfig) -> LocalDriver:
+    """Create the parts of a driver that do not depend on its role."""
+    directory, host = listen.home / "driver", listen.name or _detect_address(listen.host)
     hidden = [listen.dashboard.key if listen.dashboard else None, get_local_path(listen.storage)]
     # A layer is a kind of sandbox, such as bubblewrap.
-    sandbox = choose_sandbox(configured_layer("driver.sandbox"), home, filter(None, hidden))
-    journal = open_journal(home)
-    host = listen.name or _detect_address(listen.host)
-    address = format_address(host, listen.port)
-    local_host = "127.0.0.1" if listen.host in WILDCARD_HOSTS else listen.host
-    driver_hosts = sorted({host, "127.0.0.1", "localhost", socket.gethostname()})
-    auth = AuthConfig(
-        address=address,
-        authority=open_authority(directory, now),
-        certificate_lifetime=datetime.timedelta(seconds=config.get_seconds("driver.certificate-lifetime")),
-        max_clock_skew=config.get_seconds("driver.max-clock-skew"),
-        enrollments_per_minute=config.get("driver.enrollments-per-minute"),
-        local_identities=(
-            LocalIdentity(directory, Role.DRIVER, address, driver_hosts),
-            LocalIdentity(home / "admin", Role.ADMIN, format_address(local_host, listen.port), ()),
-        ),
-        lockout=LockoutPolicy(
-            config.get("driver.token-lockout.attempts"),
-            config.get_seconds("driver.token-lockout.window"),
-            config.get_seconds("driver.token-lockout.duration"),
-        ),
-    )
+    sandbox = choose_sandbox(configured_layer("driver.sandbox"), listen.home, filter(None, hidden))
     sandboxes = SchedulerSandboxes(sandbox, SandboxUsers(directory / "sandbox-users.json"))
-    schedulers = SchedulerConfig(
-        host, listen.scheduler_port, _ensure_socket_directory(directory), sandboxes, _get_scheduler_logger(home)
+    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+    wheels = WheelStore(Storage(directory, listen.storage))
+    builder = EnvironmentBuilder(default_directory(directory), sandboxes.run_build, wheels.fetch)
+    addresses = format_address(host, listen.port), format_address(host, listen.scheduler_port)
+    return LocalDriver(
+        DriverRecord(*addresses, __version__, sandboxes.isolating),
+        LocalHost(directory / "clusters", _ensure_socket_directory(directory), sandboxes, builder),
     )
-    return Driver(directory, journal, auth, schedulers, listen.storage)
 
 
-async def serve(listen: ListenConfig, ready: Callable[[Driver], None], stop: asyncio.Event) -> None:
-    """Run a driver until `stop` is set. Call `ready` once the driver accepts connections."""
-    if listen.port == listen.scheduler_port:
-        raise ConfigurationError(
-            f"The driver and the scheduler cannot both listen on port {listen.port}. Use another --scheduler-port."
+def create_driver(
+    listen: ListenConfig, now: datetime.datetime, local: LocalDriver | None = None, expected_term: int | None = None
+) -> Driver:
+    """Start a term, and create the leader's services without starting them.
+
+    The first call for a home creates the journal, the CA and the identities. See `StateStore.start_term` for
+    `expected_term`.
+    """
+    directory, local = listen.home / "driver", local or create_local_driver(listen)
+    with contextlib.ExitStack() as undo:
+        store = undo.enter_context(contextlib.closing(StateStore(listen.state))) if listen.state else None
+        journal = undo.enter_context(contextlib.closing(open_journal(listen.home, store, expected_term)))
+        auth = AuthConfig(
+            address=local.record.address,
+            authority=open_authority(directory, now),
+            certificate_lifetime=datetime.timedelta(seconds=config.get_seconds("driver.certificate-lifetime")),
+            max_clock_skew=config.get_seconds("driver.max-clock-skew"),
+            enrollments_per_minute=config.get("driver.enrollments-per-minute"),
+            local_identities=_list_identities(listen, local.record.address),
+            lockout=LockoutPolicy(
+                config.get("driver.token-lockout.attempts"),
+                config.get_seconds("driver.token-lockout.window"),
+                config.get_seconds("driver.token-lockout.duration"),
+            ),
         )
-    networks = parse_networks(config.get_list("driver.allowed-networks"))
-    with lock_home(listen.home):
-        router_file = listen.home / "driver" / "router.pid"
-        await stop_previous_router(router_file)
+        driver = Driver(directory, journal, auth, local, listen.storage)
+        undo.pop_all()
+    return driver
+
+
+async def serve(
+    listen: ListenConfig,
+    ready: Callable[[Driver], None],
+    stop: asyncio.Event,
+    following: Callable[[str, SchedulerSandbox], None] = lambda leader, sandbox: None,
+) -> int:
+    """Run a driver until `stop` is set, and return the number of schedulers that it leaves running.
+
+    Once the driver accepts connections, call `ready` if it is the leader, or `following` with the leader's address.
+    """
+    _check_settings(listen)
+    directory, networks = listen.home / "driver", parse_networks(config.get_list("driver.allowed-networks"))
+    async with contextlib.AsyncExitStack() as stack:
+        stack.enter_context(lock_home(listen.home))
+        await stop_router(directory / ROUTER_FILE)
         scheduler_sockets = _bind(listen.host, listen.scheduler_port, "scheduler", "--scheduler-port")
+        for sock in scheduler_sockets:
+            stack.callback(sock.close)
         dashboard = listen.dashboard
         api_sockets = _bind(listen.host, listen.port, "driver", "--port")
         dashboard_sockets = _bind(listen.host, dashboard.port, "dashboard", "--ui-port") if dashboard else []
-        driver = create_driver(listen, datetime.datetime.now(datetime.UTC))
-        application = create_api_application(driver, dashboard)
-        context = driver.identity.server_context(optional=True)  # browsers and new nodes have no client certificate
-        servers = [ApiServer(application, context, networks)]
-        servers[0].add_sockets(api_sockets)
+        local = create_local_driver(listen)
+        local.host.adopt()
+        stack.push_async_callback(_close_host, listen.home, local.host)
+        is_new = not has_authority(listen.home)
+        if (elector := _create_elector(listen, local.record, is_new)) is not None:
+            stack.push_async_callback(asyncio.to_thread, elector.close)
+        if listen.storage:
+            open_storage(directory, listen.storage, open_secret(directory).identifier, create=is_new)
+        callbacks = ProcessCallbacks(
+            lambda own, term: create_driver(listen, datetime.datetime.now(datetime.UTC), own, term),
+            partial(_renew_identities, listen, local.record.address),
+            ready,
+            lambda leader: following(leader, local.host.sandboxes.template),
+        )
+        process = DriverProcess(directory, local, elector, dashboard, callbacks, stop)
+        router = asyncio.create_task(run_router(scheduler_sockets, local.host.sockets, directory / ROUTER_FILE))
+        stack.push_async_callback(asyncio.wait, {router})
+        stack.callback(router.cancel)
+        stack.push_async_callback(process.resign, "the driver was stopped")
+        if elector is None or is_new:  # No other driver can have the keys of a new mesh.
+            await process.lead()
+        else:
+            _issue_identities(listen, local.record.address)
+        identity = load_identity(directory)
+        # Browsers and new nodes have no client certificate.
+        process.servers.append(ApiServer(process.api, identity.server_context(optional=True), networks))
         if dashboard is not None:
-            servers.append(ApiServer(create_dashboard_application(driver), dashboard.context(), networks))
-            servers[1].add_sockets(dashboard_sockets)
-        sockets = driver.clusters.context.sockets
-        router = asyncio.create_task(run_router(scheduler_sockets, sockets, router_file))
-        try:
-            await driver.start()
-            # The pin is the fingerprint of the CA's public key.
-            async with _announce_if_enabled(listen, lambda: driver.auth.settings.authority.pin):
-                save_listen_config(listen)
-                ready(driver)
-                await stop.wait()
-        finally:
-            for server in servers:
-                server.stop()
-                await server.close_all_connections()
-            await driver.stop()
-            router.cancel()
-            await asyncio.wait({router})
-            for sock in scheduler_sockets:
-                sock.close()
-            shutil.rmtree(sockets, ignore_errors=True)
+            process.servers.append(ApiServer(process.browser_api, dashboard.context(), networks))
+        for server, sockets in zip(process.servers, (api_sockets, dashboard_sockets), strict=False):
+            server.add_sockets(sockets)
+            stack.callback(server.stop)
+        # The pin is the fingerprint of the CA's public key.
+        await stack.enter_async_context(
+            _announce_if_enabled(listen, lambda: open_authority(directory, datetime.datetime.now(datetime.UTC)).pin)
+        )
+        save_listen_config(listen)
+        await process.run()
+    return local.host.count_running()
 
 
-def run(listen: ListenConfig, ready: Callable[[Driver], None]) -> None:
-    """Run a driver in the foreground until SIGINT or SIGTERM."""
+def run(
+    listen: ListenConfig, ready: Callable[[Driver], None], following: Callable[[str, SchedulerSandbox], None]
+) -> int:
+    """Run `serve` in the foreground until SIGINT, SIGTERM or ``mesh down``."""
 
-    async def main() -> None:
+    async def main() -> int:
         stop = asyncio.Event()
         for signum in (signal.SIGINT, signal.SIGTERM):
             asyncio.get_running_loop().add_signal_handler(signum, stop.set)
-        await serve(listen, ready, stop)
+        return await serve(listen, ready, stop, following)
 
     logging.getLogger("computemesh").addHandler(_create_log_handler(listen.home, "driver"))
     config.apply_log_level()
     raise_file_limit()
     logging.getLogger("tornado").addHandler(_create_log_handler(listen.home, "http"))
-    asyncio.run(main())
+    _open_scheduler_log(listen.home)
+    return asyncio.run(main())
+
+
+def _check_settings(listen: ListenConfig) -> None:
+    if listen.port == listen.scheduler_port:
+        raise ConfigurationError(
+            f"The driver and the scheduler cannot both listen on port {listen.port}. Use another --scheduler-port."
+        )
+    if (listen.name and not re.fullmatch(r"[A-Za-z0-9._:-]+", listen.name)) or listen.name.count(":") == 1:
+        raise ConfigurationError(f"Invalid --advertise {listen.name!r}. Use a host name or address, without a port.")
+    if listen.election and not listen.state:
+        raise ConfigurationError("--election needs a database that the drivers share. Add --state postgresql://...")
+    if listen.state and not listen.storage:
+        raise ConfigurationError(
+            "--state needs a place for uploaded files that all drivers can reach. "
+            "Add --storage with a shared directory or an fsspec URL, such as s3://bucket/mesh."
+        )
+
+
+def _create_elector(listen: ListenConfig, record: DriverRecord, is_new: bool) -> Elector | None:
+    if not listen.state:
+        return None
+    store, candidate, lease = StateStore(listen.state), name_candidate(record), config.get_seconds("driver.lease")
+    election = open_election(listen.election, store, candidate, lease)
+    try:
+        check_home(listen.home, store)
+        election.observe()  # This checks the credentials.
+    except StoreUnavailableError as error:
+        # A known driver must start during an outage, because it may have schedulers to adopt.
+        if is_new or (saved := load_listen_config(listen.home)) is None or saved.state != listen.state:
+            raise
+        logger.warning("%s", error)
+    return Elector(election, store, candidate, lease)
+
+
+def _list_identities(listen: ListenConfig, address: str) -> tuple[LocalIdentity, LocalIdentity]:
+    local_host = "127.0.0.1" if listen.host in WILDCARD_HOSTS else listen.host
+    hosts = sorted({parse_address(address)[0], "127.0.0.1", "localhost", socket.gethostname()})
+    return (
+        LocalIdentity(listen.home / "driver", Role.DRIVER, address, hosts),
+        LocalIdentity(listen.home / "admin", Role.ADMIN, format_address(local_host, listen.port), ()),
+    )
+
+
+def _issue_identities(listen: ListenConfig, address: str, replace_admin: bool = False) -> None:
+    """Create or renew this machine's certificates without the state store."""
+    now = datetime.datetime.now(datetime.UTC)
+    authority = open_authority(listen.home / "driver", now)
+    for own in _list_identities(listen, address):
+        valid = frozenset[str]() if replace_admin and own.role is Role.ADMIN else None
+        ensure_identity(authority, own.directory, own.role, own.role.value, own.driver_address, own.hosts, now, valid)
+
+
+def _renew_identities(listen: ListenConfig, address: str, replace_admin: bool) -> Identity:
+    directories = [own.directory for own in _list_identities(listen, address)]
+    if replace_admin or any(load_identity(directory).renewal_due(time.time()) for directory in directories):
+        _issue_identities(listen, address, replace_admin)
+    return load_identity(listen.home / "admin")
+
+
+async def _close_host(home: Path, host: LocalHost) -> None:
+    await host.close()
+    if not host.count_running():  # Otherwise the router must keep them reachable.
+        await stop_processes(home, graceful=False)
 
 
 def _announce_if_enabled(listen: ListenConfig, pin: Callable[[], str]) -> contextlib.AbstractAsyncContextManager[None]:
@@ -243,11 +368,9 @@ def _ensure_socket_directory(directory: Path) -> Path:
     It is a temporary directory, because socket paths are limited to about 100 bytes. A symlink in `directory` lets the
     next driver find a scheduler that outlived this driver.
     """
+    if (target := find_socket_directory(directory)) is not None:
+        return target
     link = directory / "sockets"
-    with contextlib.suppress(OSError):
-        target = link.readlink()
-        if target.lstat().st_uid == os.getuid():
-            return target
     target = Path(tempfile.mkdtemp(prefix="computemesh-"))
     link.unlink(missing_ok=True)
     link.symlink_to(target)
@@ -262,13 +385,10 @@ def _create_log_handler(home: Path, name: str) -> logging.Handler:
     return handler
 
 
-def _get_scheduler_logger(home: Path) -> logging.Logger:
-    """Return the logger that copies the schedulers' output to ``scheduler.log``."""
-    logger = logging.getLogger("computemesh.scheduler_log")
-    logger.propagate = False
-    if not logger.handlers:
-        handler = _create_log_handler(home, "scheduler")
-        handler.setFormatter(logging.Formatter("%(message)s"))
-        logger.addHandler(handler)
-        logger.setLevel(logging.INFO)
-    return logger
+def _open_scheduler_log(home: Path) -> None:
+    """Copy the schedulers' output to ``scheduler.log``."""
+    handler, log = _create_log_handler(home, "scheduler"), logging.getLogger(SCHEDULER_LOGGER)
+    handler.setFormatter(logging.Formatter("%(message)s"))
+    log.addHandler(handler)
+    log.setLevel(logging.INFO)
+    log.propagate = False

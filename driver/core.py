@@ -7,7 +7,6 @@ import inspect
 import logging
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
 from pathlib import Path
 
 from computemesh import config
@@ -20,7 +19,6 @@ from computemesh.driver.auth.secret import open_secret
 from computemesh.driver.auth.service import AuthConfig, AuthService
 from computemesh.driver.catalog.service import CatalogService
 from computemesh.driver.clusters.cluster import ClusterContext
-from computemesh.driver.clusters.sandboxes import SchedulerSandboxes
 from computemesh.driver.clusters.service import CHECK_INTERVAL, ClusterService
 from computemesh.driver.clusters.storage import ClusterStorage
 from computemesh.driver.dashboard.feed import Feed
@@ -38,46 +36,39 @@ from computemesh.driver.jobs.files import JobFileStore
 from computemesh.driver.jobs.queries import list_used_files
 from computemesh.driver.jobs.queue import JobQueue
 from computemesh.driver.jobs.service import JobService
+from computemesh.driver.leadership.membership import DriverService, LocalDriver
 from computemesh.driver.nodes.policy import AdminPolicy
 from computemesh.driver.nodes.processes import ProcessService
 from computemesh.driver.nodes.registry import ConnectedAgents
 from computemesh.driver.nodes.service import HEALTH_CHECK_INTERVAL, NodeService
 from computemesh.driver.nodes.wake_on_lan import Demand, WakeOnLan, parse_demand
+from computemesh.driver.state.errors import NotLeaderError, StoreUnavailableError
 from computemesh.driver.state.event_log import EventLog
 from computemesh.driver.state.journal import Journal
 from computemesh.driver.state.recovery import register_authority
 from computemesh.driver.state.storage import Storage
-from computemesh.environments.builder import EnvironmentBuilder, default_directory
 from computemesh.net.api_client import local_versions
 from computemesh.security.credentials import load_identity
+from computemesh.utils.errors import log_and_suppress
 
 logger = logging.getLogger(__name__)
 
 MAINTENANCE_INTERVAL = 3600.0
 REVOCATION_CHECK_INTERVAL = 2.0
-
-
-@dataclass(frozen=True)
-class SchedulerConfig:
-    """The settings of all schedulers. See `ClusterContext` for the fields."""
-
-    host: str
-    port: int
-    sockets: Path
-    sandboxes: SchedulerSandboxes
-    log: logging.Logger
+SCHEDULER_LOGGER = "computemesh.scheduler_log"
 
 
 class Driver:
-    """The services of one control plane, with their files in `directory`. `routes` exposes them over HTTPS.
+    """The leader's services during one term, with their files in `directory`. `routes` exposes them over HTTPS.
 
     `storage` is the URL of the uploaded files, which `open_storage` has checked. Empty means `directory`.
     """
 
     def __init__(
-        self, directory: Path, journal: Journal, auth: AuthConfig, schedulers: SchedulerConfig, storage: str = ""
+        self, directory: Path, journal: Journal, auth: AuthConfig, local: LocalDriver, storage: str = ""
     ) -> None:
         self.versions = local_versions()
+        self.store = journal.store
         self.events = events = EventLog(journal)
         register_authority(journal.store, auth.authority.pin)
         self.auth = AuthService(auth, events)
@@ -99,14 +90,11 @@ class Driver:
         self.environments = NamedEnvironments(events, self.wheels)
         self.libraries = LibraryService(events, nodes, connections.send)
         self.cluster_storage = ClusterStorage(self.storage, journal.store, events.state.clusters)
+        self.drivers = DriverService(local, events, self.auth, connections.broadcast)
         context = ClusterContext(
-            directory=directory / "clusters",
-            sockets=schedulers.sockets,
-            host=schedulers.host,
-            port=schedulers.port,
-            sandboxes=schedulers.sandboxes,
-            builder=EnvironmentBuilder(default_directory(directory), schedulers.sandboxes.run_build, self.wheels.fetch),
-            log=schedulers.log,
+            hosts=self.drivers,
+            secret=open_secret(directory),
+            log=logging.getLogger(SCHEDULER_LOGGER),
             events=events,
             nodes=nodes,
             connections=connections,
@@ -156,49 +144,51 @@ class Driver:
         self._tasks: list[asyncio.Task[None]] = []
 
     async def start(self) -> None:
-        """Restore the clusters of a crashed driver, and start the background tasks."""
-        # The term is a number that increases with each driver start.
-        text = f"The driver started, version {self.versions.computemesh}, start number {self.events.term}"
+        """Restore the clusters of the previous term, and start the background tasks."""
+        text = f"Driver {self.drivers.own_address} started term {self.events.term}, version {self.versions.computemesh}"
         self.events.record("driver-started", text)
         self.policy.reload()
         logger.info("Scheduler sandbox: %s", self.clusters.sandbox)
         await self.clusters.restore()
         await self.inference.discard_stale()
         coroutines = (
-            _repeat(HEALTH_CHECK_INTERVAL, self.nodes.check_health, self.libraries.sync),
-            _repeat(CHECK_INTERVAL, self.clusters.check),
-            _repeat(CHECK_INTERVAL, self.cluster_storage.collect),
+            repeat(HEALTH_CHECK_INTERVAL, self.nodes.check_health, self.libraries.sync),
+            repeat(CHECK_INTERVAL, self.drivers.check, self.clusters.check),
+            repeat(CHECK_INTERVAL, self.cluster_storage.collect),
             self.allocations.run(),
             self.jobs.dispatcher.run(),
-            _repeat(PLAN_CHECK_INTERVAL, self.plans.check),
-            _repeat(REVOCATION_CHECK_INTERVAL, self.jobs.cancel_revoked, self.models.sync),
-            _repeat(REVOCATION_CHECK_INTERVAL, self.auth.api_keys.end_invalid_requests),
-            _repeat(MAINTENANCE_INTERVAL, self.auth.api_keys.save_uses),
-            _repeat(MAINTENANCE_INTERVAL, self.jobs.prune, self.models.prune),
-            _repeat(MAINTENANCE_INTERVAL, self.wheels.collect, self.jobs.files.collect, self.models.files.collect),
-            _repeat(MAINTENANCE_INTERVAL, self.cluster_storage.files.collect),
-            _repeat(HEALTH_CHECK_INTERVAL, self._flush_usage),
-            _repeat(HEALTH_CHECK_INTERVAL, self.policy.reload, self.events.snapshot_if_due),
-            _repeat(MAINTENANCE_INTERVAL, self._prune_usage, self.events.compact, self.rotation.reconcile),
-            _repeat(HEALTH_CHECK_INTERVAL, self.wake_on_lan.run),  # This restarts the loop after an error.
+            repeat(PLAN_CHECK_INTERVAL, self.plans.check),
+            repeat(REVOCATION_CHECK_INTERVAL, self.jobs.cancel_revoked, self.models.sync),
+            repeat(REVOCATION_CHECK_INTERVAL, self.auth.api_keys.end_invalid_requests),
+            repeat(MAINTENANCE_INTERVAL, self.auth.api_keys.save_uses),
+            repeat(MAINTENANCE_INTERVAL, self.jobs.prune, self.models.prune),
+            repeat(MAINTENANCE_INTERVAL, self.wheels.collect, self.jobs.files.collect, self.models.files.collect),
+            repeat(MAINTENANCE_INTERVAL, self.cluster_storage.files.collect),
+            repeat(HEALTH_CHECK_INTERVAL, self._flush_usage),
+            repeat(HEALTH_CHECK_INTERVAL, self.policy.reload, self.events.snapshot_if_due),
+            repeat(MAINTENANCE_INTERVAL, self._prune_usage, self.events.compact, self.rotation.reconcile),
+            repeat(HEALTH_CHECK_INTERVAL, self.wake_on_lan.run),  # This restarts the loop after an error.
             self.nodes.sites.poll_tags(),
         )
         self._tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
 
     async def stop(self) -> None:
-        """Stop the background tasks and the clusters, then close the state store."""
+        """Stop the background tasks, and close the state store. The schedulers keep running."""
         for task in self._tasks:
             task.cancel()
         self.feed.stop()
         self.upgrades.stop()
         self.models.stop()
         self.plans.close()
-        await self.clusters.stop_all()
+        await self.clusters.detach()
         await self.cluster_storage.close()
-        self.auth.api_keys.save_uses()
-        self.events.record("driver-stopped", "The driver was stopped")
-        await self._flush_usage()
-        self.events.close()
+        try:
+            with log_and_suppress(StoreUnavailableError, NotLeaderError):
+                self.auth.api_keys.save_uses()
+                self.events.record("driver-stopped", f"Driver {self.drivers.own_address} ended term {self.events.term}")
+                await self._flush_usage()
+        finally:
+            self.events.close()
 
     async def _flush_usage(self) -> None:
         await asyncio.to_thread(self.usage.flush)
@@ -226,7 +216,7 @@ class Driver:
             return list_used_files(connection, user)
 
 
-async def _repeat(interval: float, *callbacks: Callable[[], object]) -> None:
+async def repeat(interval: float, *callbacks: Callable[[], object]) -> None:
     """Run the callbacks in order every `interval` seconds. A failing callback does not affect the others."""
     while True:
         await asyncio.sleep(interval)

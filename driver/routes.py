@@ -32,6 +32,7 @@ from computemesh.driver.api.credits import (
     CreditSettingsHandler,
     CreditsHandler,
 )
+from computemesh.driver.api.drivers import DriverHandler, DriversHandler, ShutdownHandler, StepDownHandler
 from computemesh.driver.api.events import AuditHandler, EventsHandler
 from computemesh.driver.api.feed import FeedSocket
 from computemesh.driver.api.install import InstallScriptHandler, UpgradeHandler, WheelHandler
@@ -125,7 +126,7 @@ def create_api_application(driver: Driver, endpoint: DashboardEndpoint | None) -
     environments = {"environments": driver.environments, "libraries": driver.libraries}
     jobs = {"jobs": driver.jobs, "directory": JobDirectory(driver.jobs, driver.clusters)}
     node_queries = {"nodes": nodes, "allocations": driver.allocations, **jobs}
-    catalog = {"catalog": driver.models}
+    catalog, drivers = {"catalog": driver.models}, {"drivers": driver.drivers}
     routes: list[Route] = [
         (r"/v1/openapi.json", OpenApiHandler, {}),
         (r"/v1/enroll", EnrollHandler, {}),
@@ -143,7 +144,11 @@ def create_api_application(driver: Driver, endpoint: DashboardEndpoint | None) -
         (r"/v1/status", StatusHandler, {"versions": driver.versions, **clusters}),
         (r"/v1/summary", ClusterSummaryHandler, {"nodes": nodes, "topics": driver.topics}),
         (r"/v1/throughput", ThroughputHandler, {}),
-        (r"/v1/agent", AgentSocket, {"events": events, "agents": driver.agents}),
+        (r"/v1/agent", AgentSocket, {"events": events, "agents": driver.agents, **drivers}),
+        (r"/v1/drivers", DriversHandler, {"events": events, **drivers}),
+        (r"/v1/drivers/([^/]+)", DriverHandler, drivers),
+        (r"/v1/step-down", StepDownHandler, drivers),
+        (r"/v1/shutdown", ShutdownHandler, {"allocations": driver.allocations, **drivers, **clusters}),
         (r"/v1/nodes", NodesHandler, node_queries),
         (r"/v1/nodes/([^/]+)", NodeHandler, {"events": events, **node_queries}),
         (r"/v1/clusters", ClustersHandler, clusters),

@@ -148,3 +148,7 @@ class ClusterInfo:
     """Why the cluster has fewer slots than it needs, and which users are ahead of it. Empty if it is not waiting."""
     scheduler: str = ""
     """The scheduler's address in a mesh with a shared state store, where it can move to another driver. Else empty."""
+    driver: str = ""
+    """The API address of the driver that runs the scheduler."""
+    retained: bool = False
+    """Whether the cluster has unfinished tasks, named jobs or published datasets."""

@@ -15,13 +15,16 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import psutil
 
 from computemesh.exceptions import DriverError
+from computemesh.models.drivers import DriverInfo, DriverRole
 from computemesh.net.address import DEFAULT_PORT
 from computemesh.net.api_client import DriverClient, DriverStatus, enroll
 from computemesh.net.connection import Connection
 from computemesh.net.leader import Effect
+from computemesh.protocol.codec import from_builtins
 from computemesh.security.credentials import Identity, load_identity
-from computemesh.testing.processes import ProcessGroup, command_line
+from computemesh.testing.processes import ProcessExitedError, ProcessGroup, command_line
 from computemesh.testing.waiting import DEFAULT_TIMEOUT, wait_for
+from computemesh.utils.directories import remove_tree
 
 if TYPE_CHECKING:
     from distributed import Client
@@ -97,10 +100,9 @@ class MeshHarness(ProcessGroup):
             self.shared.chmod(0o777)  # Tasks may run under another user ID.
             writable = [self.shared]
         self.environment["DASK_COMPUTEMESH__AGENT__TASK_LIMITS__WRITE"] = repr([str(path) for path in writable])
-        if DRIVER in self.hosts:
-            self.port, self.scheduler_port = DEFAULT_PORT, DEFAULT_PORT + 1
-        else:
-            self.port, self.scheduler_port = self.reserve_port(), self.reserve_port()
+        self.drivers: dict[str, tuple[int, int]] = {}
+        """The API port and the scheduler port of each driver."""
+        self.port, self.scheduler_port = self._reserve_ports(DRIVER)
         self._api: _PollingClient | None = None
         self._cleanup.callback(self._close_api)
 
@@ -116,7 +118,19 @@ class MeshHarness(ProcessGroup):
     @property
     def address(self) -> str:
         """The driver's address, as ``host:port``."""
-        return f"{self.hosts[DRIVER].address if DRIVER in self.hosts else '127.0.0.1'}:{self.port}"
+        return self.get_address(DRIVER)
+
+    def get_address(self, driver: str) -> str:
+        """Return the address of one of `drivers`, as ``host:port``."""
+        port = self.port if driver == DRIVER else self.drivers[driver][0]
+        return f"{self.hosts[driver].address if driver in self.hosts else '127.0.0.1'}:{port}"
+
+    def _reserve_ports(self, name: str) -> tuple[int, int]:
+        own_host = name in self.hosts
+        self.drivers[name] = (
+            (DEFAULT_PORT, DEFAULT_PORT + 1) if own_host else (self.reserve_port(), self.reserve_port())
+        )
+        return self.drivers[name]
 
     @property
     def api(self) -> DriverClient:
@@ -135,9 +149,8 @@ class MeshHarness(ProcessGroup):
 
     def start_driver(self, *options: str, **environment: str) -> None:
         """Start or restart the driver with these options of ``mesh up``, and wait until it responds."""
-        host = () if DRIVER in self.hosts else ("--host", "127.0.0.1")
-        ports = ("--port", str(self.port), "--scheduler-port", str(self.scheduler_port))
-        self.start_cli(DRIVER, "up", "--home", str(self.home), *host, *ports, *options, **environment)
+        self.drivers[DRIVER] = self.port, self.scheduler_port
+        self.launch_driver(DRIVER, *options, **environment)
 
         def status() -> DriverStatus:
             self.check_running(DRIVER)
@@ -145,6 +158,45 @@ class MeshHarness(ProcessGroup):
 
         wait_for(status, "the driver to start")
         self.tree(DRIVER)  # The router outlives a killed driver, so record it for `close`.
+
+    def launch_driver(self, name: str, /, *options: str, **environment: str) -> None:
+        """Start or restart one of `drivers` with these options of ``mesh up``. Does not wait for it."""
+        host = ("--advertise", self.hosts[name].address) if name in self.hosts else ("--host", "127.0.0.1")
+        ports = ("--port", str(self.drivers[name][0]), "--scheduler-port", str(self.drivers[name][1]))
+        self.start_cli(name, "up", "--home", str(self.get_home(name)), *host, *ports, *options, **environment)
+
+    def add_drivers(self, *names: str) -> None:
+        """Start further drivers, and wait for them. The first driver needs ``--state`` and ``--storage``."""
+        bundle = self.directory / "driver.bundle"
+        added = self.call_on(DRIVER, lambda: run_cli("drivers", "add", str(bundle), "--home", str(self.home)))
+        if added.returncode:
+            raise ProcessExitedError(f"`mesh drivers add` failed: {added.stderr}")
+        for name in names:
+            self._reserve_ports(name)
+            self.launch_driver(name, "--bundle", str(bundle))
+        self.wait_for_drivers(*names)
+        bundle.unlink()
+
+    def list_drivers(self) -> dict[str, DriverInfo]:
+        """Return the result of ``mesh drivers list``, by process name."""
+        names = {self.get_address(name): name for name in self.drivers}
+        return {names[row.address]: row for row in from_builtins(self.api.get("/v1/drivers"), list[DriverInfo])}
+
+    def wait_for_drivers(self, *names: str) -> None:
+        """Wait until each of these drivers is the leader or a follower."""
+
+        def is_online(name: str) -> bool:
+            self.check_running(name)
+            return (row := self.list_drivers().get(name)) is not None and row.role is not DriverRole.OFFLINE
+
+        for name in names:
+            wait_for(partial(is_online, name), f"driver {name} to be online")
+            self.tree(name)  # The router outlives a killed driver, so record it for `close`.
+
+    def find_leader(self) -> str:
+        """Return the process name of the leader, waiting for an election if necessary."""
+        drivers: dict[str, DriverInfo] = wait_for(self.list_drivers, "a leader")
+        return next(name for name, row in drivers.items() if row.role is DriverRole.LEADER)
 
     def token(self, role: str = "node", name: str = "") -> dict[str, str]:
         """Create a single-use token. The result has the keys ``token``, ``ca``, ``identifier`` and ``install``."""
@@ -231,13 +283,15 @@ class MeshHarness(ProcessGroup):
         def find() -> psutil.Process | None:
             for cluster in self.api.clusters():
                 if user in ("", cluster.user):
-                    state = self.home / "driver" / "clusters" / cluster.id / "scheduler.json"
+                    driver = next((name for name in self.drivers if self.get_address(name) == cluster.driver), DRIVER)
+                    state = self.get_home(driver) / "driver" / "clusters" / cluster.id / "scheduler.json"
                     with contextlib.suppress(FileNotFoundError, psutil.NoSuchProcess):
                         return psutil.Process(json.loads(state.read_bytes())["pid"])
             return None
 
         process: psutil.Process = wait_for(find, "a scheduler")
-        self.tree(DRIVER)
+        for name in self.drivers:
+            self.tree(name)
         return process
 
     def worker_process(self, name: str) -> psutil.Process:
@@ -249,8 +303,21 @@ class MeshHarness(ProcessGroup):
 
     def shut_down(self) -> None:
         """Stop the agents before the driver, so that they can deregister."""
-        self.terminate(self.processes.keys() - {DRIVER})
-        self.terminate([DRIVER])
+        self.terminate(self.processes.keys() - self.drivers.keys())
+        self.terminate(self.drivers)
+        for name in self.drivers:
+            self.kill(name)
+            if (self.get_home(name) / "driver").exists():
+                _remove_leftovers(self.get_home(name))
+
+
+def _remove_leftovers(home: Path) -> None:
+    """Remove the temporary files of a killed driver and its schedulers."""
+    for file in (home / "driver").glob("clusters/*/scheduler.json"):
+        with contextlib.suppress(OSError, ValueError):
+            remove_tree(Path(json.loads(file.read_bytes())["work"]))
+    with contextlib.suppress(OSError):
+        remove_tree((home / "driver" / "sockets").readlink())
 
 
 def _accepts_all_tasks(node: Mapping[str, Any], user: str) -> bool:

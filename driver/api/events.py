@@ -140,6 +140,8 @@ def serialize_event(record: JournalRecord, role: Role) -> dict[str, Any]:
     """Convert a record to JSON data. Only administrators see ``actor``, ``source`` and ``data``, without hashes."""
     event: dict[str, Any] = to_builtins(record)
     event["data"].pop("digest", None)
+    if record.kind == "cluster-started":
+        event["data"]["record"].pop("authority", None)
     if record.kind == "token-created":
         del event["data"]["token"]["digest"]
     if role is not Role.ADMIN:

@@ -138,6 +138,11 @@ class _Budgets:
         self.anonymous = _Budget(ANONYMOUS_BUDGET)
         self._named: dict[str, _Budget] = {}
 
+    def list_streams(self) -> list[ClientStream]:
+        """Return all open connections."""
+        budgets = (self.anonymous, *self._named.values())
+        return [stream for budget in budgets for client in budget.clients.values() for stream in client.streams]
+
     def get(self, name: str) -> _Budget:
         """Return the budget of a named client."""
         if name not in self._named:
@@ -262,6 +267,11 @@ class ApiServer(HTTPServer):
         )
         self._context, self._budgets = context, _Budgets()
         self._allowed_networks, self._warn_after = allowed_networks, 0.0
+
+    def close_streams(self) -> None:
+        """Close all connections, including WebSockets. New ones are still accepted."""
+        for stream in self._budgets.list_streams():
+            stream.close()
 
     def handle_stream(self, stream: iostream.IOStream, address: tuple[Any, ...]) -> None:
         """Start TLS on a new connection."""

@@ -13,6 +13,7 @@ from tornado import websocket
 
 from computemesh.driver.agents import AgentService
 from computemesh.driver.api.base import ApiHandler, get_session_peer
+from computemesh.driver.leadership.membership import DriverService
 from computemesh.driver.state.event_log import EventLog
 from computemesh.driver.state.model import JournalRecord
 from computemesh.exceptions import ComputeMeshError, RequestRejectedError
@@ -90,6 +91,7 @@ class AgentSocket(AuthenticatedSocket):
 
     allowed_roles = frozenset({Role.NODE})
     agents: AgentService
+    drivers: DriverService
     _incarnation: int | None = None  # from the agent's `Hello`
     _leave_reason: str | None = None
 
@@ -149,6 +151,8 @@ class AgentSocket(AuthenticatedSocket):
             self.send(self.agents.build_welcome())
             if self.events.state.authority_version:
                 self._send_trust_bundle(spread=0.0)
+            if (drivers := self.drivers.build_update()) is not None:
+                self.send(drivers)
             self.agents.flush_pending(name)
         elif self._incarnation is None:
             raise RequestRejectedError("An agent must send hello first.")

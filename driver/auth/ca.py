@@ -12,6 +12,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
 
+from computemesh.driver.state.model import CertificateInfo
 from computemesh.exceptions import AuthenticationError
 from computemesh.security.certificates import (
     Role,
@@ -188,6 +189,14 @@ def open_authority(directory: Path, now: datetime.datetime) -> CertificateAuthor
         raise AuthenticationError(
             f"authority.key does not match authority.crt in {directory}. Restore both from the same backup."
         ) from None
+
+
+def describe_certificate(identity: Identity) -> tuple[int, CertificateInfo]:
+    """Return the serial number of an identity's certificate, and its entry for the allowlist."""
+    pem = identity.certificate.read_bytes()
+    certificate = x509.load_pem_x509_certificate(pem)
+    expires = certificate.not_valid_after_utc.timestamp()
+    return certificate.serial_number, CertificateInfo(identity.role, identity.name, expires, certificate_digest(pem))
 
 
 def ensure_identity(

@@ -22,7 +22,7 @@ from computemesh.driver.auth.sessions import SessionStore
 from computemesh.driver.auth.tokens import RateLimiter, generate_token
 from computemesh.driver.state.caller import Caller, get_caller, set_caller
 from computemesh.driver.state.event_log import EventLog
-from computemesh.driver.state.model import LOCAL_ADMIN, RESERVED_NAMES, JournalRecord, Session, Token
+from computemesh.driver.state.model import LOCAL_ADMIN, RESERVED_NAMES, CertificateInfo, JournalRecord, Session, Token
 from computemesh.exceptions import AuthenticationError, RequestRejectedError
 from computemesh.net.address import get_address_group
 from computemesh.net.api_client import local_versions
@@ -167,6 +167,16 @@ class AuthService:
                 self._record_certificate(signed, role, name, "on the driver's machine", previous)
                 renewed.append(role)
         return renewed
+
+    def accept_local_admin(self, serial: int, issued: CertificateInfo, driver: str) -> bool:
+        """Add the certificate of the administrator on a follower to the allowlist. Return False if it was revoked."""
+        if serial not in self._state.certificates and serial not in self._state.revoked_serials:
+            self._record(
+                "certificate-issued",
+                f"Issued a certificate to the admin on the machine of driver {driver}",
+                serial=str(serial), role=Role.ADMIN, name=LOCAL_ADMIN, expires=issued.expires, digest=issued.digest,
+            )  # fmt: skip
+        return serial not in self._state.revoked_serials
 
     def revoke(self, name: str, actor: str) -> tuple[int, ...]:
         """Revoke all certificates, API keys and unused tokens of `name`. Return the certificates' serial numbers.

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -20,6 +21,7 @@ from computemesh.driver.cli.ca import ca as ca_group
 from computemesh.driver.cli.clusters import clusters
 from computemesh.driver.cli.connection import connect, connect_as_admin
 from computemesh.driver.cli.drain import drain
+from computemesh.driver.cli.drivers import down, drivers
 from computemesh.driver.cli.env import env
 from computemesh.driver.cli.label import label
 from computemesh.driver.cli.quota import quota
@@ -38,16 +40,18 @@ from computemesh.utils.formatting import format_count
 
 if TYPE_CHECKING:
     from computemesh.driver.core import Driver
+    from computemesh.sandbox.scheduler import SchedulerSandbox
 
 T = TypeVar("T")
 
 PORT = click.IntRange(1, 65535)
+URL_VARIABLES = "COMPUTEMESH_STATE", "COMPUTEMESH_ELECTION", "COMPUTEMESH_STORAGE"
 MIGRATION_TIMEOUT = 920.0
 """Seconds. Longer than the driver's own timeout, so that the driver's error is shown."""
 with_cluster = click.option("--cluster", default="", metavar="ID", help="The task's cluster.  [default: search all]")
 
 
-@click.group(commands=[api_keys, audit, ca_group, clusters, drain, env, label, quota])
+@click.group(commands=[api_keys, audit, ca_group, clusters, down, drain, drivers, env, label, quota])
 def commands() -> None:
     """Start, query and administer the driver."""
 
@@ -173,6 +177,35 @@ def failures(count: int, as_json: bool, home: Path | None) -> None:
 @click.option("--ui-cert", metavar="FILE", help="Browser-trusted PEM certificate for the dashboard. 'none' removes it.")
 @click.option("--ui-key", type=click.Path(dir_okay=False, path_type=Path), help="PEM private key for --ui-cert.")
 @click.option("--ui-port", type=PORT, help="Dashboard port for --ui-cert.  [default: last used, or 8443]")
+@click.option(
+    "--advertise", metavar="HOST", help="Name or address at which others reach this driver.  [default: detect]"
+)
+@click.option(
+    "--state",
+    metavar="URL",
+    envvar=URL_VARIABLES[0],
+    show_envvar=True,
+    help="PostgreSQL database that several drivers share.  [default: last used, or SQLite]",
+)
+@click.option(
+    "--election",
+    metavar="URL",
+    envvar=URL_VARIABLES[1],
+    show_envvar=True,
+    help="etcd for the election of the leader. 'none' removes it.  [default: last used, or a lease in PostgreSQL]",
+)
+@click.option(
+    "--storage",
+    metavar="URL",
+    envvar=URL_VARIABLES[2],
+    show_envvar=True,
+    help="Directory or fsspec URL for uploaded files. --state requires it.  [default: last used, or --home]",
+)
+@click.option(
+    "--bundle",
+    type=click.Path(dir_okay=False, path_type=Path),
+    help="Become another driver of a mesh, with the file from `mesh drivers add`.",
+)
 @with_home
 @with_log_level
 def up(
@@ -183,6 +216,11 @@ def up(
     ui_cert: str | None,
     ui_key: Path | None,
     ui_port: int | None,
+    advertise: str | None,
+    state: str | None,
+    election: str | None,
+    storage: str | None,
+    bundle: Path | None,
     home: Path | None,
 ) -> None:
     """Start the driver.
@@ -190,7 +228,8 @@ def up(
     Prints a command for joining the first node. The first start creates the mesh's certificate authority (CA) and an
     administrator certificate. All connections use TLS. Each user's Dask cluster starts when that user connects.
 
-    Press Ctrl-C to stop the driver. Nodes reconnect automatically when it starts again.
+    Press Ctrl-C to stop the driver. Running work continues, and nodes reconnect when the driver starts again. Use
+    `mesh down` to end the work too.
     """
     if sys.platform == "win32":
         raise click.ClickException(
@@ -202,24 +241,36 @@ def up(
 
     config.validate(pools=parse_pool_rules, sites=parse_site_rules)
 
-    from computemesh.driver.app import ListenConfig, load_listen_config, run, use_tailscale
+    from computemesh.driver.app import ListenConfig, install_bundle, load_listen_config, run, use_tailscale
     from computemesh.driver.dashboard.endpoint import resolve_endpoint
 
     directory = home_directory(home)
     defaults = load_listen_config(directory) or ListenConfig(
         directory, config.get("driver.host"), config.get("driver.port"), config.get("driver.scheduler-port")
     )
+    if bundle is not None:
+        defaults = install_bundle(defaults, bundle)
+    for name in URL_VARIABLES:  # They can contain passwords, which no child process needs.
+        os.environ.pop(name, None)
     listen = ListenConfig(
         directory,
         defaults.host if host is None else host,
         defaults.port if port is None else port,
         defaults.scheduler_port if scheduler_port is None else scheduler_port,
-        defaults.name if host is None else "",
+        advertise or (defaults.name if host is None else ""),
         resolve_endpoint(ui_cert, ui_key, ui_port, defaults.dashboard),
+        state or defaults.state,
+        "" if election == "none" else election or defaults.election,
+        storage or defaults.storage,
     )
     if tailscale:
         listen = use_tailscale(listen)
-    run(listen, lambda driver: _print_welcome(driver, listen.home))
+    if schedulers := run(listen, lambda driver: _print_welcome(driver, listen.home), _print_leader):
+        seconds = config.get_seconds("driver.scheduler-orphan-timeout")
+        click.echo(
+            f"The driver has stopped. {format_count(schedulers, 'scheduler')} on this machine will keep running for up "
+            f"to {seconds:g} s. Run `mesh up` to continue the work, or `mesh down` to end it."
+        )
 
 
 @commands.command()
@@ -245,10 +296,16 @@ def recover(names: tuple[str, ...], yes: bool, home: Path | None) -> None:
     click.echo("The journal is recovered. Start the driver with `mesh up`.")
 
 
-def _print_welcome(driver: Driver, home: Path) -> None:
+def _print_leader(leader: str, sandbox: SchedulerSandbox) -> None:
+    _warn_if_unsandboxed(sandbox)
+    click.secho("This driver is a follower.", bold=True, nl=False)
+    click.echo(f" The leader is {leader}. Run `mesh drivers list` to see all drivers.")
+    sys.stdout.flush()
+
+
+def _warn_if_unsandboxed(sandbox: SchedulerSandbox) -> None:
     from computemesh.sandbox.scheduler import ISOLATING_LAYERS
 
-    sandbox = driver.clusters.sandbox
     if sandbox.layer not in ISOLATING_LAYERS:  # the layer is the kind of sandbox
         click.secho(
             f"Warning: no sandbox hides this machine's files from the schedulers ({sandbox.reason}). Treat every user "
@@ -257,6 +314,10 @@ def _print_welcome(driver: Driver, home: Path) -> None:
             fg="yellow",
             err=True,
         )
+
+
+def _print_welcome(driver: Driver, home: Path) -> None:
+    _warn_if_unsandboxed(driver.clusters.sandbox)
     token = driver.auth.create_token(Role.NODE, _parse_lifetime(None), uses=1, name="", networks=(), pools=())["token"]
     address, pin = driver.identity.driver, driver.auth.settings.authority.pin
     node_count = len(driver.events.state.nodes)

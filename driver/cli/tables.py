@@ -14,6 +14,7 @@ from rich.text import Text
 
 from computemesh.models.api_keys import ApiKeyInfo
 from computemesh.models.clusters import AllocationState, ClusterInfo
+from computemesh.models.drivers import DriverInfo, DriverRole
 from computemesh.models.libraries import LibraryOverview, LibraryState, NamedEnvironment, NodeLibrary
 from computemesh.models.quota import DEFAULT_USER
 from computemesh.utils.formatting import (
@@ -28,6 +29,7 @@ from computemesh.utils.formatting import (
 )
 
 _HEALTH_STYLE = {"alive": "green", "suspected": "yellow", "dead": "red"}
+_DRIVER_STYLE = {DriverRole.LEADER: "green", DriverRole.OFFLINE: "red"}
 _LIBRARY_STYLE = {LibraryState.READY: "green", LibraryState.FAILED: "red"}
 
 
@@ -186,6 +188,15 @@ def show_clusters(clusters: Sequence[ClusterInfo]) -> None:
     console.print(table)
     if notes:
         console.print("\n" + "\n".join(notes), markup=False, highlight=False, emoji=False)
+
+
+def show_drivers(drivers: Sequence[DriverInfo]) -> None:
+    """Print the table of ``mesh drivers list``."""
+    table = _create_table("ADDRESS", "ROLE", "TERM", "VERSION", "SCHEDULERS")
+    for driver in drivers:
+        role = Text(driver.role, _DRIVER_STYLE.get(driver.role, ""))
+        table.add_row(Text(driver.address), role, str(driver.term or "-"), Text(driver.version), str(driver.schedulers))
+    _create_console().print(table)
 
 
 def show_quotas(quotas: Sequence[Mapping[str, Any]]) -> None:

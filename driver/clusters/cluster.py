@@ -6,32 +6,33 @@ import asyncio
 import contextlib
 import logging
 import math
-import shutil
 import ssl
+import tempfile
 import time
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
 import msgspec
 
 from computemesh import config
+from computemesh.driver.auth.secret import MeshSecret
 from computemesh.driver.auth.tokens import RateLimiter
+from computemesh.driver.clusters.host import HostUnreachableError, LocalHost, SchedulerHost, SchedulerStartError
 from computemesh.driver.clusters.migration_relay import MigrationRelay
 from computemesh.driver.clusters.node_views import NodeOverlay, NodeViews
-from computemesh.driver.clusters.process import SchedulerSockets
-from computemesh.driver.clusters.sandboxes import SchedulerSandboxes
 from computemesh.driver.clusters.storage import ClusterStorage
-from computemesh.driver.clusters.supervisor import SchedulerCallbacks, SchedulerStartError, SchedulerSupervisor
+from computemesh.driver.clusters.supervisor import SchedulerCallbacks, SchedulerSupervisor
 from computemesh.driver.nodes.reachability import probe_worker
 from computemesh.driver.nodes.registry import ConnectedAgents
 from computemesh.driver.nodes.service import NodeService
+from computemesh.driver.state.errors import NotLeaderError, StoreUnavailableError
 from computemesh.driver.state.event_kinds import resolve_scheduler_kind
 from computemesh.driver.state.event_log import EventLog
-from computemesh.driver.state.model import ClusterRecord
-from computemesh.environments.builder import EnvironmentBuilder, EnvironmentBuildError
+from computemesh.driver.state.model import ClusterRecord, DriverRecord
+from computemesh.environments.builder import EnvironmentBuildError
 from computemesh.exceptions import ComputeMeshError
 from computemesh.models.clusters import (
     AllocationState,
@@ -42,7 +43,7 @@ from computemesh.models.clusters import (
 )
 from computemesh.models.environment import EnvironmentSpec
 from computemesh.models.node import HarvestState, Health, Node
-from computemesh.net.address import format_address
+from computemesh.net.address import format_address, parse_address
 from computemesh.protocol.base import Message
 from computemesh.protocol.cluster_storage import StorageRequest
 from computemesh.protocol.codec import to_builtins
@@ -69,21 +70,44 @@ MAX_EVENTS_PER_MINUTE = 600
 MAX_COUNT, MAX_GROUPS = 10**7, 256
 MAX_EVENT_SIZE = 2**14
 """Characters."""
+HOST_RETRY_INTERVAL = 0.5
+"""Seconds between attempts to reach the driver that runs a scheduler."""
+
+
+class HostDirectory(Protocol):
+    """The drivers that can run schedulers. Each is identified by its API address."""
+
+    @property
+    def shared(self) -> bool:
+        """Whether the mesh can have other drivers."""
+
+    @property
+    def own(self) -> LocalHost:
+        """The leader's scheduler host."""
+
+    @property
+    def own_address(self) -> str:
+        """The leader's API address."""
+
+    def get_host(self, address: str) -> SchedulerHost:
+        """Return a driver's scheduler host. Raise `HostUnreachableError` if the driver is unknown."""
+
+    def get_router(self, address: str) -> str:
+        """Return the ``host:port`` through which a driver's schedulers are reached."""
+
+    def list_responsive(self) -> list[DriverRecord]:
+        """Return the drivers that can start a scheduler now. The leader is always one of them."""
+
+    def is_lost(self, address: str) -> bool:
+        """Return whether the schedulers of a driver must restart elsewhere."""
 
 
 @dataclass(frozen=True)
 class ClusterContext:
     """The settings and services that all clusters share."""
 
-    directory: Path
-    """Has a subdirectory for each cluster, with its CA and the record of its scheduler process."""
-    sockets: Path
-    host: str
-    """The driver's advertised host name or address."""
-    port: int
-    """The port through which all schedulers are reached."""
-    sandboxes: SchedulerSandboxes
-    builder: EnvironmentBuilder
+    hosts: HostDirectory
+    secret: MeshSecret
     log: logging.Logger
     """Receives the output of all schedulers."""
     events: EventLog
@@ -119,18 +143,18 @@ class NodeFailure:
 
 
 class Cluster:
-    """The runtime state of the cluster that `record` describes. `run` starts its scheduler."""
+    """The runtime state of the cluster that `record` describes. `run` starts its scheduler.
+
+    Raises `ValueError` if the cluster's CA cannot be decrypted.
+    """
 
     def __init__(self, record: ClusterRecord, context: ClusterContext) -> None:
         self.id, self.user = record.id, record.user
         self._record, self._context = record, context
-        self._directory = context.directory / self.id
-        self._authority = _open_authority(self.id, self._directory / "authority.pem")
+        self._authority = ClusterAuthority.from_pem(self.id, context.secret.decrypt(record.authority, self.id))
         self.certificate_lifetime = config.get_seconds("clusters.certificate-lifetime")
         self.supervisor = SchedulerSupervisor(
-            SchedulerSockets(context.sockets, self.id),
-            self._directory / "scheduler.json",
-            SchedulerCallbacks(self.configure_scheduler, self._handle_message, self._handle_death, self._log),
+            self.id, SchedulerCallbacks(self.configure_scheduler, self._handle_message, self._handle_death, self._log)
         )
         self.allocations = {node: Allocation() for node in context.events.state.allocations.get(self.id, ())}
         self.visited_nodes = set(self.allocations)
@@ -147,15 +171,16 @@ class Cluster:
         self.usage = 0.0
         """Decayed slot-seconds."""
         self.notice = AllocationNotice()
-        self.scheduler_starts = 0
-        self._scheduler_restarted_at = 0.0
+        self.scheduler_starts = record.scheduler_starts
+        self._scheduler_restarted_at = record.scheduler_restarted_at
+        self._router = context.hosts.get_router(record.driver)
         self.requested_at = time.monotonic()
         """When a client last asked for this cluster."""
         self.used_at = time.monotonic()
         """When the cluster last had a client or work."""
         self.configured_at = time.monotonic()
         """When the scheduler was last sent a new certificate."""
-        self.accepts_workers = False
+        self.accepts_workers = record.scheduler_starts > 0
         """Whether the scheduler's environment is ready. Connections wait while the scheduler process starts."""
         self.working_environment = ""
         """Digest of the last environment in which a worker has run."""
@@ -184,7 +209,7 @@ class Cluster:
     @property
     def plots_socket(self) -> Path:
         """The Unix socket of the Dask dashboard."""
-        return self.supervisor.sockets.plots
+        return self._context.hosts.get_host(self.record.driver).get_sockets(self.id).plots
 
     @property
     def in_use(self) -> bool:
@@ -237,6 +262,9 @@ class Cluster:
             demand=sum(group.tasks * group.slots for group in self.demand.demand),
             clients=self.demand.clients,
             waiting_reason=self.notice.error or self.notice.waiting_reason,
+            scheduler=self._get_scheduler_address() if self._context.hosts.shared else "",
+            driver=record.driver,
+            retained=self.demand.retained,
         )
 
     def get_logs(self, count: int) -> list[str]:
@@ -245,16 +273,16 @@ class Cluster:
 
     def issue_credentials(self, role: Role, name: str, host: str = "") -> ClusterCredentials:
         """Issue a certificate to a holder that reaches the driver at `host`, by default its advertised address."""
-        address = "tls://" + format_address(host or self._context.host, self._context.port)
-        return self._authority.issue(role, name, address, self.certificate_lifetime)
+        return self._authority.issue(role, name, self._get_scheduler_address(host), self.certificate_lifetime)
 
     async def probe_worker(self, address: str) -> str:
         """Return why the driver cannot connect to a worker of this cluster, or an empty string."""
         if self._probe_context is None:
             credentials = self.issue_credentials(Role.DRIVER, "driver")
-            file = self._directory / "probe.pem"
-            write_private(file, (credentials.key + credentials.certificate + credentials.authority).encode())
-            self._probe_context = MeshSSLContext.from_files(ssl.PROTOCOL_TLS_CLIENT, file, file, file)
+            with tempfile.TemporaryDirectory(dir=self._context.hosts.own.sockets) as directory:
+                file = Path(directory, "probe.pem")
+                write_private(file, (credentials.key + credentials.certificate + credentials.authority).encode())
+                self._probe_context = MeshSSLContext.from_files(ssl.PROTOCOL_TLS_CLIENT, file, file, file)
         return await probe_worker(self._probe_context, address)
 
     async def request(
@@ -290,29 +318,24 @@ class Cluster:
                 await self._settled.wait()
 
     async def run(self) -> None:
-        """Build the environment and run the scheduler. Return after a client's shutdown, or a failure."""
+        """Build the environment and run the scheduler. Return after a client's shutdown, or a failure.
+
+        Cancelling leaves the scheduler running.
+        """
         try:
-            environment = await self._context.builder.prepare(
-                self.user, self.id, self.record.environment, self._report_progress
-            )
-            self._progress, self.accepts_workers = "", True
-            self._context.changed.set()
-            updates = asyncio.create_task(self._install_packages())
-            try:
-                await self.supervisor.run(self._context.sandboxes.get(self.user, environment.readable), environment)
-            finally:
-                updates.cancel()
+            while not await self._run_on_host():  # noqa: ASYNC110 - polls another machine
+                await asyncio.sleep(HOST_RETRY_INTERVAL)
         except (EnvironmentBuildError, OSError) as error:
             self._fail(f"The driver cannot build the environment for the scheduler: {error}")
         except SchedulerStartError as error:
             self._fail("\n".join([f"The scheduler failed to start ({error}). Its log ends with:", *self.get_logs(5)]))
 
     async def close(self) -> None:
-        """Remove the cluster's files. `run` must have ended."""
+        """Stop the scheduler and remove its files. `run` must have ended."""
         self._settled.set()
-        await self.supervisor.close()
-        self._context.builder.release(self.id)
-        shutil.rmtree(self._directory, ignore_errors=True)
+        # An unreachable driver removes them after its next heartbeat.
+        with contextlib.suppress(HostUnreachableError):
+            await self._context.hosts.get_host(self.record.driver).remove(self.id, graceful=True)
 
     def configure_scheduler(self) -> None:
         """Send the scheduler a new certificate, the revoked nodes and the digest of its environment."""
@@ -366,6 +389,34 @@ class Cluster:
             known_node = node if node in self.visited_nodes and node in self._context.events.state.nodes else ""
             self.record_event(kind, text, known_node, **{**data, "actor": self.user})
 
+    def _get_scheduler_address(self, host: str = "") -> str:
+        # Another name for the leader would change with each election.
+        if host and not self._context.hosts.shared:
+            return "tls://" + format_address(host, parse_address(self._router)[1])
+        return f"tls://{self._router}"
+
+    async def _run_on_host(self) -> bool:
+        """Return True after a client's shutdown, and False if the scheduler's driver is unreachable."""
+        hosts, record = self._context.hosts, self.record
+        try:
+            if (router := hosts.get_router(record.driver)) != self._router:
+                self._router = router
+                self.reconfigure()
+            host = hosts.get_host(record.driver)
+            await host.prepare(self.id, self.user, record.environment, self._report_progress)
+            self._progress, self.accepts_workers = "", True
+            self._context.changed.set()
+            updates = asyncio.create_task(self._install_packages(host))
+            try:
+                await self.supervisor.run(host)
+            finally:
+                updates.cancel()
+                self._update_settled()
+        except HostUnreachableError as error:
+            logger.debug("Cluster %s: %s", self.id, error)
+            return False
+        return True
+
     def _build_overlay(self, node: str, digest: str) -> NodeOverlay:
         allocation, status = self.allocations[node], self.get_status(node)
         installing = bool(status.worker) and status.environment != digest and not status.error
@@ -377,14 +428,16 @@ class Cluster:
             speed=allocation.speed,
         )
 
-    async def _install_packages(self) -> None:
+    async def _install_packages(self, host: SchedulerHost) -> None:
         """Update the scheduler's environment. Nodes get only an environment that the driver could build."""
+        if self.requested_environment != self.record.environment:
+            self._environment_requested.set()  # The installation on the previous host was interrupted.
         while True:
             await self._environment_requested.wait()
             self._environment_requested.clear()
             environment = self.requested_environment
             try:
-                await self._context.builder.prepare(self.user, self.id, environment, self._report_progress)
+                await host.prepare(self.id, self.user, environment, self._report_progress)
                 text = f"Packages were added to cluster {self.id}"
                 self.record_event("cluster-updated", text, environment=to_builtins(environment))
             except Exception as error:  # Clients wait for the result, so no error may end this loop.
@@ -444,7 +497,7 @@ class Cluster:
             self._context.storage.handle(self.id, self.user, message, self.supervisor.send)
 
     def _handle_start(self, message: SchedulerStarted) -> None:
-        self.scheduler_starts += 1
+        self.scheduler_starts += not (message.orphaned and self.scheduler_starts)
         self.used_at = time.monotonic()
         self._views = NodeViews(self._get_packages(), adopted=message.orphaned)
         if not message.orphaned and self.scheduler_starts > 1:
@@ -452,7 +505,13 @@ class Cluster:
             self.migrations.reset(self.allocations)
         self.supervisor.send(self.notice)
         verb = "was adopted from the previous driver with its running tasks" if message.orphaned else "started"
-        self.record_event("scheduler-started", f"The scheduler of cluster {self.id} {verb}")
+        with contextlib.suppress(StoreUnavailableError, NotLeaderError):  # The next record has the complete count.
+            self.record_event(
+                "scheduler-started",
+                f"The scheduler of cluster {self.id} {verb}",
+                scheduler_starts=self.scheduler_starts,
+                scheduler_restarted_at=self._scheduler_restarted_at,
+            )
         self._update_settled()
         self._context.changed.set()
 
@@ -481,11 +540,3 @@ def limit_demand(report: DemandReport, nodes: Collection[str]) -> DemandReport:
     return msgspec.structs.replace(
         report, demand=demand, busy=busy, data_nodes=select(report.data_nodes), clients=limit(report.clients)
     )
-
-
-def _open_authority(cluster: str, file: Path) -> ClusterAuthority:
-    with contextlib.suppress(FileNotFoundError, ValueError):
-        return ClusterAuthority.from_pem(cluster, file.read_bytes())
-    authority = ClusterAuthority.create(cluster)
-    write_private(file, authority.to_pem())
-    return authority

@@ -157,12 +157,9 @@ class SchedulerProcess:
             with contextlib.suppress(ProcessLookupError, PermissionError):
                 os.killpg(self.state.pid, signal.SIGKILL)
 
-    async def stop(self, grace: float) -> int | None:
-        """Stop the process and its descendants, and remove their files. SIGKILL follows SIGTERM after `grace` seconds.
-
-        Return the exit status as in `subprocess`, or None if the process was adopted.
-        """
-        if self.running:
+    async def stop(self, grace: float) -> None:
+        """Stop the process and its descendants. SIGKILL follows SIGTERM after `grace` seconds, or replaces it at 0."""
+        if grace and self.running:
             with contextlib.suppress(psutil.Error, TimeoutError):
                 leader = psutil.Process(self.state.pid)
                 # bubblewrap does not forward signals.
@@ -172,6 +169,13 @@ class SchedulerProcess:
                     await self.wait()
         self.kill()
         await self.wait()
+
+    async def remove(self) -> int | None:
+        """Kill the process and its descendants, and remove their files.
+
+        Return the exit status as in `subprocess`, or None if the process was adopted.
+        """
+        await self.stop(grace=0)
         await asyncio.to_thread(remove_work_directory, Path(self.state.work))
         self._file.unlink(missing_ok=True)
         return self._child.wait() if self._child else None

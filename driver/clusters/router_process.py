@@ -8,30 +8,35 @@ import logging
 import os
 import signal
 import socket
+import subprocess
 import sys
 from collections.abc import Sequence
 from pathlib import Path
 
 from computemesh import config
-from computemesh.driver.clusters.process import get_start_time
+from computemesh.driver.clusters.process import get_start_time, read_lines
 from computemesh.security.credentials import write_private
 
 logger = logging.getLogger(__name__)
 
 RESTART_DELAY = 1.0
+ROUTER_FILE = "router.pid"
 
 
-async def stop_previous_router(state_file: Path) -> None:
-    """Kill the router that a crashed driver left behind, so that its port is free."""
+async def stop_router(state_file: Path) -> None:
+    """Kill the router of this or an earlier driver process, so that its port is free."""
     with contextlib.suppress(OSError, ValueError):
-        pid, _, start_time = state_file.read_text("ascii").partition(" ")  # noqa: ASYNC240 - only at startup
+        pid, _, start_time = state_file.read_text("ascii").partition(" ")  # noqa: ASYNC240 - only at startup and exit
         while start_time and get_start_time(int(pid)) == start_time:
             os.kill(int(pid), signal.SIGKILL)
             await asyncio.sleep(0.01)
 
 
 async def run_router(listeners: Sequence[socket.socket], directory: Path, state_file: Path) -> None:
-    """Run the router on `listeners` until cancelled. `directory` contains the schedulers' sockets."""
+    """Keep a router running on `listeners` until cancelled. `directory` contains the schedulers' sockets.
+
+    The last router continues for ``driver.scheduler-orphan-timeout``, or until `stop_router`.
+    """
     fds = [listener.fileno() for listener in listeners]
     arguments = [str(directory), str(config.get_seconds("driver.scheduler-orphan-timeout")), *map(str, fds)]
     arguments += ["--allow", *config.get_list("driver.allowed-networks")]
@@ -47,18 +52,23 @@ async def run_router(listeners: Sequence[socket.socket], directory: Path, state_
 
 async def _run_once(arguments: Sequence[str], fds: Sequence[int], state_file: Path) -> int:
     """Run one router process, and return its exit status."""
-    process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-m", "computemesh.driver.clusters.router", *arguments),
-        stdin=asyncio.subprocess.PIPE,
-        stdout=asyncio.subprocess.DEVNULL,
-        stderr=asyncio.subprocess.DEVNULL,  # a pipe that is inherited from the driver would stay open after a crash
+    # An asyncio subprocess would be killed together with the event loop.
+    process = subprocess.Popen(  # noqa: ASYNC220
+        [sys.executable, "-m", "computemesh.driver.clusters.router", *arguments],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.DEVNULL,  # a pipe that is inherited from the driver would stay open after a crash
         pass_fds=fds,
         start_new_session=True,
     )
     try:
         write_private(state_file, f"{process.pid} {get_start_time(process.pid)}".encode())
-        return await process.wait()
+        async for _ in read_lines(process.stdout):  # The pipe ends when the router exits.
+            pass
+    except Exception:
+        process.kill()
+        raise
     finally:
-        with contextlib.suppress(ProcessLookupError):
-            process.kill()
-        await process.wait()
+        if process.stdin is not None:
+            process.stdin.close()
+    return await asyncio.to_thread(process.wait)

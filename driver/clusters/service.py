@@ -7,19 +7,19 @@ import builtins
 import contextlib
 import logging
 import secrets
-import shutil
 import time
-from pathlib import Path
+from collections import Counter
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 from computemesh import config
 from computemesh._version import __version__
 from computemesh.driver.allocation.quotas import get_quotas
 from computemesh.driver.clusters.cluster import Cluster, ClusterContext
-from computemesh.driver.clusters.limits import find_violations
-from computemesh.driver.clusters.process import SchedulerProcess
 from computemesh.driver.environments.wheels import WheelStore
-from computemesh.driver.state.model import ClusterRecord
+from computemesh.driver.state.errors import NotLeaderError, StoreUnavailableError
+from computemesh.driver.state.event_log import EventLog
+from computemesh.driver.state.model import ClusterRecord, DriverRecord
 from computemesh.environments.compatibility import merge_environments, validate_environment
 from computemesh.exceptions import RequestRejectedError
 from computemesh.models.clusters import ClusterOptions, ClusterRequest
@@ -28,6 +28,7 @@ from computemesh.models.workspace import find_spec_problem
 from computemesh.protocol.codec import to_builtins
 from computemesh.sandbox.scheduler import SchedulerSandbox
 from computemesh.security.certificates import Peer, Role
+from computemesh.security.cluster_authority import ClusterAuthority
 from computemesh.security.credentials import NAME_PATTERN, NAME_RULE
 from computemesh.utils.formatting import format_count
 from computemesh.versions import within_version_skew
@@ -35,7 +36,7 @@ from computemesh.versions import within_version_skew
 logger = logging.getLogger(__name__)
 
 CHECK_INTERVAL = 1.0
-"""Seconds between checks of the schedulers' resource usage and of idle clusters."""
+"""Seconds between checks of the schedulers' resource usage, their drivers and idle clusters."""
 CONNECT_GRACE_PERIOD = 30.0
 """Seconds after its last use before an idle cluster may be replaced. Its client may still be connecting."""
 MAX_WORKERS = 1_000_000
@@ -49,19 +50,20 @@ class ClusterService:
 
     def __init__(self, context: ClusterContext, wheels: WheelStore) -> None:
         self.context, self._wheels = context, wheels
-        context.directory.mkdir(mode=0o700, exist_ok=True)
         self._state = context.events.state
         self._clusters: dict[str, Cluster] = {}
         self._runs: dict[str, asyncio.Task[None]] = {}
-        self._cleanups: dict[asyncio.Task[None], Cluster] = {}
+        self._cleanups: set[asyncio.Task[None]] = set()
+        self._ended: dict[str, str] = {}
+        """Why each cluster must be stopped whose `Cluster.run` has ended."""
         self._stop_reasons: dict[str, tuple[str, str]] = {}
         """The user and the reason for each recently stopped cluster."""
-        self._stopped_scheduler_starts = 0
+        self._stopped_scheduler_starts = -sum(record.scheduler_starts for record in self._state.clusters.values())
 
     @property
     def sandbox(self) -> SchedulerSandbox:
         """The sandbox from which those of the schedulers are derived."""
-        return self.context.sandboxes.template
+        return self.context.hosts.own.sandboxes.template
 
     @property
     def scheduler_starts(self) -> int:
@@ -135,22 +137,19 @@ class ClusterService:
 
     def stop(self, cluster: Cluster, reason: str) -> None:
         """Remove a cluster at once. Its processes are stopped in the background."""
-        if self._clusters.pop(cluster.id, None) is None:
+        if cluster.id not in self._clusters:
             return
+        record_stop(self.context.events, cluster.record, reason)
+        del self._clusters[cluster.id]
+        self._ended.pop(cluster.id, None)
         self._stopped_scheduler_starts += cluster.scheduler_starts
         self._stop_reasons[cluster.id] = cluster.user, reason
         if len(self._stop_reasons) > MAX_STOP_REASONS:
             del self._stop_reasons[next(iter(self._stop_reasons))]
         self.context.changed.set()
         cleanup = asyncio.create_task(_clean_up(cluster, self._runs.pop(cluster.id)))
-        self._cleanups[cleanup] = cluster
-        cleanup.add_done_callback(self._cleanups.pop)
-        # This comes last, so that the scheduler is stopped even if the journal cannot be written.
-        with self.context.events.transaction():
-            for node in cluster.allocations:
-                text = f"Cluster {cluster.id} left {node}: it was stopped"
-                cluster.record_event("allocation-ended", text, node, actor=cluster.user)
-            cluster.record_event("cluster-stopped", f"Cluster {cluster.id} of {cluster.user} was stopped: {reason}")
+        self._cleanups.add(cleanup)
+        cleanup.add_done_callback(self._cleanups.discard)
 
     def revoke(self, name: str) -> None:
         """Stop the clusters of a revoked user. If `name` was a node, make all clusters reject its certificates."""
@@ -163,65 +162,87 @@ class ClusterService:
                 cluster.reconfigure()
 
     async def restore(self) -> None:
-        """Adopt or restart the clusters of a driver that crashed."""
-        for directory in self.context.directory.glob("*"):
-            if directory.name not in self._state.clusters:  # the crash interrupted its removal
-                if (process := SchedulerProcess.find(directory / "scheduler.json")) is not None:
-                    await process.stop(grace=0)
-                shutil.rmtree(directory, ignore_errors=True)
+        """Adopt or restart the clusters of the previous leader."""
+        hosts = self.context.hosts
+        present = hosts.own.list_clusters()
         for record in tuple(self._state.clusters.values()):
-            cluster = self._launch(record)
+            if record.id in present and hosts.is_lost(record.driver):  # This driver has a new address.
+                self._record_move(record, hosts.own_address)
+            try:
+                cluster = self._launch(self._state.clusters[record.id])
+            except ValueError:
+                record_stop(self.context.events, record, "the driver cannot decrypt its certificate authority")
+                continue
             if self._state.get_role(record.user, time.time()) is None:
                 self.stop(cluster, "its user is no longer in the mesh")
+        own = {record.id for record in self._state.clusters.values() if record.driver == hosts.own_address}
+        await asyncio.gather(*(hosts.own.remove(name, graceful=False) for name in present if name not in own))
 
-    async def stop_all(self) -> None:
+    async def stop_all(self, reason: str) -> None:
         """Stop all clusters, and wait for their schedulers to exit."""
         for cluster in self.list():
-            self.stop(cluster, "the driver was stopped")
+            self.stop(cluster, reason)
         await asyncio.gather(*self._cleanups)
-        await self.context.builder.close()
 
-    async def check(self) -> None:
-        """Enforce the schedulers' limits, renew certificates and stop idle clusters."""
-        try:
-            self._check_clusters(config.get_seconds("clusters.idle-timeout"))
-        finally:
-            await self._enforce_limits()
+    async def detach(self) -> None:
+        """Disconnect from all schedulers. They keep running for the next leader."""
+        tasks = [*self._runs.values(), *self._cleanups]
+        for task in self._runs.values():
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
 
-    def _check_clusters(self, idle_timeout: float) -> None:
-        now = time.monotonic()
+    def check(self) -> None:
+        """Renew certificates, stop idle clusters, and move the schedulers of lost drivers."""
+        now, idle_timeout = time.monotonic(), config.get_seconds("clusters.idle-timeout")
         for cluster in self.list():
             if cluster.in_use:
                 cluster.used_at = now
-            if now - cluster.used_at > idle_timeout:
-                self.stop(cluster, f"it was idle for {idle_timeout:g} s")
-            elif now - cluster.configured_at > cluster.certificate_lifetime / 2:
+            if now - cluster.configured_at > cluster.certificate_lifetime / 2:
                 cluster.configure_scheduler()
+            # The next check tries again.
+            with contextlib.suppress(StoreUnavailableError, NotLeaderError):
+                if cluster.id in self._ended:
+                    self.stop(cluster, self._ended[cluster.id])
+                elif now - cluster.used_at > idle_timeout:
+                    self.stop(cluster, f"it was idle for {idle_timeout:g} s")
+                elif not cluster.failed and self.context.hosts.is_lost(cluster.record.driver):
+                    self._move(cluster)
 
-    async def _enforce_limits(self) -> None:
-        limit = config.get_bytes("clusters.scheduler-memory")
-        clusters = (*self.list(), *self._cleanups.values())  # A stopped scheduler has some seconds to exit.
-        processes = {cluster: process for cluster in clusters if (process := cluster.supervisor.process)}
-        if not processes:
-            return
-        sandboxes = {process.state.pid: Path(process.state.work) for process in processes.values()}
-        violations = await asyncio.to_thread(find_violations, sandboxes, limit)
-        for cluster, process in processes.items():
-            if process.state.pid in violations and cluster.supervisor.process is process:
-                cluster.supervisor.kill(f"{violations[process.state.pid]},")
+    def _choose_driver(self, user: str) -> str | None:
+        drivers, unsandboxed = self.context.hosts.list_responsive(), config.get("clusters.allow-unsandboxed")
+        return choose_driver(user, drivers, self._state.clusters.values(), unsandboxed)
+
+    def _move(self, cluster: Cluster) -> None:
+        if (driver := self._choose_driver(cluster.user)) is not None:
+            self._record_move(cluster.record, driver)
+            previous = self._runs[cluster.id]
+            previous.cancel()
+            self._runs[cluster.id] = asyncio.create_task(self._run_cluster(cluster, after=previous))
+
+    def _record_move(self, record: ClusterRecord, driver: str) -> None:
+        text = f"The scheduler of cluster {record.id} moved from driver {record.driver} to {driver}"
+        self.context.events.record("scheduler-moved", text, cluster=record.id, user=record.user, driver=driver)
 
     def _create(self, user: str, request: ClusterRequest) -> Cluster:
-        self._check_isolation(user)
+        if (driver := self._choose_driver(user)) is None:
+            raise RequestRejectedError(
+                "Another user has a cluster, and the driver's machine cannot isolate schedulers from each other. Ask "
+                "your administrator to install bubblewrap there, or to set computemesh.clusters.allow-unsandboxed.",
+                409,
+            )
         self._make_room(user)
         prefix = user.replace(".", "-")[:20]  # the ID is a DNS label, and part of socket paths
+        name = f"{prefix}-{secrets.token_hex(4)}"
         record = ClusterRecord(
-            f"{prefix}-{secrets.token_hex(4)}",
+            name,
             user,
             request.name,
             request.environment,
             request.options or ClusterOptions(),
             time.time(),
             workspace=request.workspace,
+            driver=driver,
+            authority=self.context.secret.encrypt(ClusterAuthority.create(name).to_pem(), name),
         )
         text = f"{user} started cluster {record.id} with Python {record.environment.python}"
         self.context.events.record("cluster-started", text, cluster=record.id, user=user, record=to_builtins(record))
@@ -232,23 +253,18 @@ class ClusterService:
         self._runs[record.id] = asyncio.create_task(self._run_cluster(cluster))
         return cluster
 
-    async def _run_cluster(self, cluster: Cluster) -> None:
+    async def _run_cluster(self, cluster: Cluster, after: asyncio.Task[None] | None = None) -> None:
+        if after is not None:
+            await asyncio.wait({after})
         try:
             await cluster.run()
         except Exception:
             logger.exception("Unexpected error in cluster %s", cluster.id)
-            self.stop(cluster, "the driver had an internal error")
-        if not cluster.failed:
-            self.stop(cluster, "a client shut it down")
-
-    def _check_isolation(self, user: str) -> None:
-        others = any(cluster.user != user for cluster in self.list())
-        if others and not self.context.sandboxes.isolating and not config.get("clusters.allow-unsandboxed"):
-            raise RequestRejectedError(
-                "Another user has a cluster, and the driver's machine cannot isolate schedulers from each other. Ask "
-                "your administrator to install bubblewrap there, or to set computemesh.clusters.allow-unsandboxed.",
-                409,
-            )
+            self._ended[cluster.id] = "the driver had an internal error"
+        else:
+            if not cluster.failed:
+                self._ended[cluster.id] = "a client shut it down"
+        self.check()
 
     def _make_room(self, user: str) -> None:
         """Stop an idle cluster if `user` has as many clusters as their quota allows."""
@@ -286,6 +302,33 @@ class ClusterService:
                 "Use a lower priority, or ask your administrator to raise the quota.",
                 403,
             )
+
+
+def choose_driver(
+    user: str, drivers: Sequence[DriverRecord], clusters: Iterable[ClusterRecord], allow_unsandboxed: bool
+) -> str | None:
+    """Return the address of the driver with the fewest schedulers that may run one of `user`, if there is any."""
+    load, has_other_users = Counter[str](), set()
+    for cluster in clusters:
+        load[cluster.driver] += 1
+        if cluster.user != user:
+            has_other_users.add(cluster.driver)
+    eligible = [
+        driver.address
+        for driver in drivers
+        if driver.isolating or allow_unsandboxed or driver.address not in has_other_users
+    ]
+    return min(eligible, key=lambda address: (load[address], address), default=None)
+
+
+def record_stop(events: EventLog, record: ClusterRecord, reason: str) -> None:
+    """Remove a cluster and its allocations from the durable state."""
+    scope = {"cluster": record.id, "user": record.user}
+    with events.transaction():
+        for node in sorted(events.state.allocations.get(record.id, ())):
+            text = f"Cluster {record.id} left {node}: it was stopped"
+            events.record("allocation-ended", text, node, actor=record.user, **scope)
+        events.record("cluster-stopped", f"Cluster {record.id} of {record.user} was stopped: {reason}", **scope)
 
 
 def _suits_new_client(cluster: Cluster, request: ClusterRequest) -> bool:

@@ -2,37 +2,29 @@
 
 The scheduler runs user code, so it may send anything, or stop reading.
 
-A scheduler that outlives its driver is *orphaned*. The next driver *adopts* it instead of starting a new one.
+A scheduler that outlives a leader's term is *orphaned*. The next leader *adopts* it instead of starting a new one.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 from collections.abc import Callable
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
-from computemesh.driver.clusters.process import SchedulerProcess, SchedulerSockets, read_lines
-from computemesh.environments.builder import PreparedEnvironment
+from computemesh.driver.clusters.host import STOP_GRACE_PERIOD, SchedulerExit, SchedulerHost, SchedulerStartError
 from computemesh.exceptions import RequestRejectedError
 from computemesh.protocol.base import Message
 from computemesh.protocol.channel import AsyncChannel, ChannelClosedError, PeerError
 from computemesh.protocol.scheduler import SchedulerLog, SchedulerRequest, SchedulerStarted, SchedulerToDriver
-from computemesh.sandbox.scheduler import SchedulerSandbox
-
-logger = logging.getLogger("computemesh.driver")
 
 START_TIMEOUT = 120.0
-"""Seconds for a new scheduler to accept connections before it is killed."""
-ADOPTION_TIMEOUT = 10.0
-"""Seconds for the previous driver's scheduler to respond before it is killed."""
-STOP_GRACE_PERIOD = 5.0
-"""Seconds between SIGTERM and SIGKILL."""
-MIN_RESTART_DELAY, MAX_RESTART_DELAY = 0.5, 30.0
-STABLE_UPTIME = 30.0
+"""Seconds for a new or adopted scheduler to respond before it is killed."""
+MIN_RESTART_DELAY, MAX_RESTART_DELAY = 0.1, 30.0
+STABLE_UPTIME = 10.0
+MAX_INTERRUPTED_STARTS = 3
+"""How many schedulers in a row may be killed by a signal while they start."""
 """The restart delay doubles if the scheduler exits within this many seconds, and is reset otherwise."""
 MAX_RESPONSE_VALUES = 500_000
 MAX_MESSAGE_SIZE = 16 * 2**20
@@ -40,10 +32,6 @@ MAX_LOAD = 0.2
 """Fraction of the event loop's time that one scheduler's messages may use."""
 CONGESTED_BACKLOG, MAX_BACKLOG = 2**20, 64 * 2**20
 """Bytes that the scheduler has not read yet. It is killed above the second limit."""
-
-
-class SchedulerStartError(Exception):
-    """The scheduler exited before it accepted connections. The message describes the exit."""
 
 
 @dataclass(frozen=True)
@@ -59,16 +47,15 @@ class SchedulerCallbacks:
 
 
 class SchedulerSupervisor:
-    """Restarts a scheduler when it fails. `state_file` records the process for the next driver."""
+    """Restarts the scheduler of `cluster` when it fails."""
 
-    def __init__(self, sockets: SchedulerSockets, state_file: Path, callbacks: SchedulerCallbacks) -> None:
-        self.sockets, self._state_file, self._callbacks = sockets, state_file, callbacks
-        self.process = SchedulerProcess.find(state_file)
+    def __init__(self, cluster: str, callbacks: SchedulerCallbacks) -> None:
+        self._cluster, self._callbacks = cluster, callbacks
+        self._host: SchedulerHost | None = None
         self.started = False
         """Whether the scheduler accepts connections."""
         self._channel: AsyncChannel | None = None
         self._writer: asyncio.StreamWriter | None = None
-        self._kill_reason = ""
 
     @property
     def congested(self) -> bool:
@@ -105,90 +92,68 @@ class SchedulerSupervisor:
 
     def kill(self, reason: str) -> None:
         """Kill the scheduler, which is then restarted. `reason` replaces its exit status in messages."""
-        if self.process is not None:
-            self._kill_reason = reason
-            self.process.kill()
+        if self._host is not None:
+            self._host.kill(self._cluster, reason)
 
-    async def run(self, sandbox: SchedulerSandbox, environment: PreparedEnvironment) -> None:
-        """Adopt or start the scheduler, and keep it running. Return when a client has shut it down.
+    async def run(self, host: SchedulerHost) -> None:
+        """Adopt or start the scheduler on `host`, and keep it running. Return when a client has shut it down.
+
+        Cancelling leaves the scheduler running.
 
         Raises
         ------
         SchedulerStartError
             If a new scheduler exits before it accepts connections.
+        HostUnreachableError
+            If `host` stops responding.
         """
-        if self.process is not None:
-            await self._adopt(self.process, sandbox)
-        loop, delay = asyncio.get_running_loop(), MIN_RESTART_DELAY
+        self._host = host
+        loop, delay, failed_starts = asyncio.get_running_loop(), 0.0, 0
         while True:
             start = loop.time()
-            try:
-                self.process = SchedulerProcess.start(self._state_file, sandbox, environment, self.sockets)
-            except OSError as error:
-                raise SchedulerStartError(str(error)) from None
-            started, status = await self._supervise(self.process, START_TIMEOUT)
-            cause = self._kill_reason or _describe_exit(status or 0)
-            if not started:
-                raise SchedulerStartError(cause)
-            if status == 0:
+            started, end = await self._supervise(host)
+            if end.requested:
                 return
-            self._callbacks.on_died(cause)
-            delay = MIN_RESTART_DELAY if loop.time() - start > STABLE_UPTIME else min(MAX_RESTART_DELAY, delay * 2)
+            failed_starts = 0 if started or end.adopted else failed_starts + 1
+            if failed_starts > (MAX_INTERRUPTED_STARTS if end.cause.startswith("signal") else 0):
+                raise SchedulerStartError(end.cause)
+            self._callbacks.on_died(end.cause)
+            delay = (
+                0.0 if loop.time() - start > STABLE_UPTIME else min(MAX_RESTART_DELAY, 2 * delay + MIN_RESTART_DELAY)
+            )
             await asyncio.sleep(delay)
 
-    async def close(self) -> None:
-        """Remove the process and its files. `run` must have ended."""
-        if self.process is not None:
-            await self.process.stop(grace=0)
-        self.sockets.remove()
+    async def _supervise(self, host: SchedulerHost) -> tuple[bool, SchedulerExit]:
+        """Serve the connection until the process exits. Return whether it accepted connections, and its exit."""
+        running = asyncio.Event()
+        connection = asyncio.create_task(self._serve(host, running))
+        try:
+            end = await host.run(self._cluster, running.set, self._callbacks.on_log)
+        finally:
+            connection.cancel()
+            if self._writer is not None:
+                self._writer.transport.abort()
+            started, self.started, self._channel, self._writer = self.started, False, None, None
+        return started, end
 
-    async def _adopt(self, process: SchedulerProcess, sandbox: SchedulerSandbox) -> None:
-        """Supervise the previous driver's scheduler until it exits."""
-        if process.state.layer is not sandbox.layer:  # the layer is the kind of sandbox
-            logger.warning("Stopping the previous driver's scheduler: its sandbox is %s", process.state.layer)
-            process.kill()
-        await self._supervise(process, ADOPTION_TIMEOUT)
-        self._callbacks.on_died(self._kill_reason or "an unknown status")
-
-    async def _supervise(self, process: SchedulerProcess, timeout: float) -> tuple[bool, int | None]:
-        """Serve the connection and the log until the process exits. Stop the process when cancelled.
-
-        Return whether it accepted connections, and its exit status.
-        """
-        self._kill_reason = ""
-
+    async def _serve(self, host: SchedulerHost, running: asyncio.Event) -> None:
         def kill_if_unresponsive() -> None:
             if not self.started:
-                self.kill(f"no response within {timeout:g} s")
+                self.kill(f"no response within {START_TIMEOUT:g} s")
 
-        timer = asyncio.get_running_loop().call_later(timeout, kill_if_unresponsive)
-        connection, log = asyncio.create_task(self._serve()), asyncio.create_task(self._forward_log(process))
+        await running.wait()
+        timer = asyncio.get_running_loop().call_later(START_TIMEOUT, kill_if_unresponsive)
         try:
-            await process.wait()
+            with contextlib.suppress(OSError):  # expected while the scheduler exits
+                reader, self._writer = await asyncio.open_unix_connection(host.get_sockets(self._cluster).link)
+                self._channel = AsyncChannel(reader, self._writer, SchedulerToDriver, "scheduler", MAX_MESSAGE_SIZE)
+                self._callbacks.on_connected()
+                await self._channel.serve(self._handle_message, max_load=MAX_LOAD)
         finally:
             timer.cancel()
-            connection.cancel()
-            started, self.started, self._channel, self._writer = self.started, False, None, None
-            try:
-                status = await process.stop(STOP_GRACE_PERIOD if started else 0)
-                await asyncio.wait({log}, timeout=1)
-            finally:
-                log.cancel()
-        return started, status
-
-    async def _serve(self) -> None:
-        with contextlib.suppress(OSError):  # expected while the scheduler exits
-            reader, self._writer = await asyncio.open_unix_connection(self.sockets.link)
-            self._channel = AsyncChannel(reader, self._writer, SchedulerToDriver, "scheduler", MAX_MESSAGE_SIZE)
-            self._callbacks.on_connected()
-            await self._channel.serve(self._handle_message, max_load=MAX_LOAD)
         self._channel = None
         await asyncio.sleep(STOP_GRACE_PERIOD)
         self.kill("a closed connection to the driver")
-
-    async def _forward_log(self, process: SchedulerProcess) -> None:
-        async for line in read_lines(process.stderr):
-            self._callbacks.on_log(line)
 
     def _handle_message(self, message: Message) -> None:
         if isinstance(message, SchedulerLog):
@@ -205,7 +170,3 @@ class SchedulerSupervisor:
     def _check_backlog(self) -> None:
         if self._get_backlog() > MAX_BACKLOG:
             self.kill("too many unread messages")
-
-
-def _describe_exit(status: int) -> str:
-    return f"signal {-status}" if status < 0 else f"status {status}"

@@ -252,6 +252,11 @@ class ConnectedAgents:
             connection.send(message)
         return connection is not None
 
+    def broadcast(self, message: Message) -> None:
+        """Send a message to all connected agents."""
+        for connection in tuple(self._connections.values()):
+            connection.send(message)
+
     def get_driver_host(self, name: str) -> str:
         """Return the host at which a node reaches the driver, or an empty string if it is not connected."""
         return self._connections[name].requested_host if name in self._connections else ""

@@ -18,10 +18,12 @@ STATE_CHANGES = frozenset({
     "environment-created", "environment-removed", "library-installed", "library-uninstalled",
     "api-key-created", "api-key-revoked", "api-keys-used", "admin-policy-updated",
     "ca-rotated", "ca-retired",
+    "scheduler-started", "scheduler-moved", "driver-joined", "driver-removed",
 })
 """Kinds that change the cluster state. All others are informational."""
 DRIVER_EVENTS = frozenset({
-    "driver-started", "driver-stopped", "journal-recovered", "scheduler-started", "scheduler-died", "cluster-failed",
+    "driver-started", "driver-stopped", "driver-online", "driver-offline", "driver-stepped-down",
+    "driver-bundle-created", "journal-recovered", "scheduler-died", "cluster-failed",
     "enrollment-rejected", "user-enrolled", "login-link-created", "policy-rejected",
     "address-locked-out", "node-alive", "node-suspected", "node-dead", "node-left", "node-event",
     "node-pause-requested", "node-resume-requested", "node-wake-requested",

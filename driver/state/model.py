@@ -136,6 +136,25 @@ class ClusterRecord:
     revoked_nodes: dict[str, float] = field(default_factory=dict)
     """The nodes that were removed from the mesh since the cluster started, with the time of the removal."""
     workspace: WorkspaceSpec | None = None
+    driver: str = ""
+    """The API address of the driver that runs the scheduler."""
+    authority: str = field(default="", repr=False)
+    """The cluster's CA, encrypted with the drivers' secret."""
+    scheduler_starts: int = 0
+    scheduler_restarted_at: float = 0.0
+
+
+@dataclass(frozen=True, slots=True)
+class DriverRecord:
+    """One driver process. Addresses have the form ``host:port``."""
+
+    address: str
+    """The API address, which identifies the driver."""
+    router: str
+    """The address of its scheduler port."""
+    version: str
+    isolating: bool = True
+    """Whether its sandbox isolates schedulers from each other."""
 
 
 class ClusterState:
@@ -163,6 +182,8 @@ class ClusterState:
         """The text of the administrator's policy file."""
         self.admin_policy_sequence = 0
         """The record that set `admin_policy`."""
+        self.drivers: dict[str, DriverRecord] = {}
+        """The drivers that share the state store, by API address."""
 
     def apply(self, record: JournalRecord) -> None:
         """Apply a record. Raise `IncompatibleSchemaError` for an unknown kind, since it could be a revocation."""
@@ -225,6 +246,7 @@ class ClusterState:
             "environments": to_builtins(self.environments),
             "rollouts": [to_builtins(rollout) for rollout in self.rollouts],
             "admin_policy": [self.admin_policy, self.admin_policy_sequence],
+            "drivers": to_builtins(self.drivers),
         }
 
     def restore(self, snapshot: dict[str, Any]) -> None:
@@ -246,6 +268,7 @@ class ClusterState:
         self.environments = from_builtins(snapshot.get("environments", {}), dict[str, dict[str, NamedEnvironment]])
         self.rollouts = from_builtins(snapshot.get("rollouts", ()), tuple[Rollout, ...])
         self.admin_policy, self.admin_policy_sequence = snapshot.get("admin_policy", ("", 0))
+        self.drivers = from_builtins(snapshot.get("drivers", {}), dict[str, DriverRecord])
 
     # One handler for each kind in STATE_CHANGES.
 
@@ -372,8 +395,18 @@ class ClusterState:
 
     def _on_cluster_updated(self, record: JournalRecord) -> None:
         if (cluster := self.clusters.get(record.data["cluster"])) is not None:
-            changes = {name: record.data[name] for name in ("environment", "options") if name in record.data}
+            names = "environment", "options", "driver", "scheduler_starts", "scheduler_restarted_at"
+            changes = {name: record.data[name] for name in names if name in record.data}
             self.clusters[cluster.id] = from_builtins({**to_builtins(cluster), **changes}, ClusterRecord)
+
+    _on_scheduler_started = _on_scheduler_moved = _on_cluster_updated
+
+    def _on_driver_joined(self, record: JournalRecord) -> None:
+        driver = from_builtins(record.data["record"], DriverRecord)
+        self.drivers[driver.address] = driver
+
+    def _on_driver_removed(self, record: JournalRecord) -> None:
+        self.drivers.pop(record.data["address"], None)
 
     def _on_cluster_stopped(self, record: JournalRecord) -> None:
         self.clusters.pop(record.data["cluster"], None)

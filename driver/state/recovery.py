@@ -55,7 +55,7 @@ def open_journal(home: Path, store: StateStore | None = None, expected_term: int
         journal = Journal(store)
         journal.replay(ClusterState())
         return journal
-    existing = _has_authority(home)
+    existing = has_authority(home)
     if store is None and existing and not (home / JOURNAL_FILE).exists():
         raise unusable_journal_error(home / JOURNAL_FILE, "it is missing")
     journal = Journal(store or StateStore(home / JOURNAL_FILE), head=home / HEAD_FILE)
@@ -84,7 +84,7 @@ def check_home(home: Path, store: StateStore) -> None:
             pins = set(connection.scalars(sa.select(schema.authorities.c.pin)))
             records = connection.execute(sa.select(schema.leader.c.last_sequence)).scalar_one()
     directory = home / "driver"
-    if not _has_authority(home):
+    if not has_authority(home):
         if pins or records:
             raise ConfigurationError(
                 f"The database {store.name} holds a mesh, but {home} does not have its CA. To add this machine as a "
@@ -124,7 +124,8 @@ def _has_issued_identity(store: StateStore, directory: Path) -> bool:
     return any(issued.digest == digest for issued in Journal(store).replay(ClusterState()).certificates.values())
 
 
-def _has_authority(home: Path) -> bool:
+def has_authority(home: Path) -> bool:
+    """Return whether `home` has the CA of a mesh."""
     return any((home / "driver").glob("authority.*"))
 
 
@@ -162,7 +163,7 @@ def plan_recovery(home: Path, revoke: Collection[str] = ()) -> RecoveryPlan:
     ConfigurationError
         If `home` has no mesh, the journal is incompatible, or a name in `revoke` is not in a readable journal.
     """
-    if not _has_authority(home):
+    if not has_authority(home):
         raise ConfigurationError(f"{home / 'driver'} has no CA. Restore it from a backup, or use another --home.")
     try:
         with closing(StateStore(home / JOURNAL_FILE)) as store:

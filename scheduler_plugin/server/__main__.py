@@ -23,6 +23,7 @@ from distributed.comm.tcp import TLSListener
 
 from computemesh import config
 from computemesh.exceptions import ComputeMeshError
+from computemesh.net.routed_connections import accept_routed_connections
 from computemesh.protocol.scheduler import ConfigureScheduler
 from computemesh.runtime.cluster import add_package_directory
 from computemesh.scheduler_plugin.compat.restore import use_unique_run_ids
@@ -34,7 +35,6 @@ from computemesh.scheduler_plugin.server.driver_connection import LOG_FORMAT, Dr
 from computemesh.scheduler_plugin.server.env_vars import ClusterEnvVars
 from computemesh.scheduler_plugin.server.garbage_collection import collect_when_idle
 from computemesh.scheduler_plugin.server.gather import gather
-from computemesh.scheduler_plugin.server.routed_connections import accept_routed_connections
 from computemesh.scheduler_plugin.server.workspace_relay import WorkspaceRelay, is_workspace_connection
 from computemesh.scheduler_plugin.workers.reconnect import ReconnectHandler
 from computemesh.security.dask_tls import ClusterSecurity, save_cluster_credentials

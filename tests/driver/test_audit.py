@@ -46,7 +46,7 @@ async def driver(tmp_path):
     server.stop()
     await server.close_all_connections()
     await driver.stop()
-    driver.clusters.context.sockets.rmdir()
+    driver.drivers.own.sockets.rmdir()
 
 
 async def test_requests_are_attributed(driver, tmp_path):

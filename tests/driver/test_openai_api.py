@@ -90,7 +90,7 @@ async def api(tmp_path):
     api.server.stop()
     await api.server.close_all_connections()
     await api.driver.stop()
-    api.driver.clusters.context.sockets.rmdir()
+    api.driver.drivers.own.sockets.rmdir()
 
 
 async def test_key_opens_only_openai_endpoints(api):
@@ -217,7 +217,7 @@ async def test_keys_survive_restart_but_not_recovery(tmp_path):
     driver.auth.api_keys.authenticate(secret, "127.0.0.1")
     keys = driver.auth.api_keys.list_keys(None)
     await driver.stop()
-    driver.clusters.context.sockets.rmdir()
+    driver.drivers.own.sockets.rmdir()
     assert load() == keys
     apply_recovery(tmp_path, plan_recovery(tmp_path))
     assert load() == []

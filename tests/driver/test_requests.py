@@ -58,7 +58,7 @@ async def api(tmp_path):
     server.stop()
     await server.close_all_connections()
     await driver.stop()
-    driver.clusters.context.sockets.rmdir()
+    driver.drivers.own.sockets.rmdir()
 
 
 async def assert_rejected(api, method, path, body=None, message="", **options):

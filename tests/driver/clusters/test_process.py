@@ -41,7 +41,7 @@ def test_reused_pid_is_not_killed(tmp_path):
     file = tmp_path / "scheduler.json"
     with subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE, start_new_session=True) as other:
         file.write_bytes(msgspec.json.encode(ProcessState(other.pid, "earlier", Layer.OFF, None, str(tmp_path / "w"))))
-        asyncio.run(SchedulerProcess.find(file).stop(0))
+        asyncio.run(SchedulerProcess.find(file).remove())
         other.communicate(b"\n")
     assert other.returncode == 0
     assert not file.exists()

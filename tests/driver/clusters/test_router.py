@@ -5,7 +5,7 @@ import contextlib
 import socket
 import ssl
 import sys
-from unittest.mock import AsyncMock
+from unittest.mock import Mock
 
 import pytest
 from tornado.netutil import bind_unix_socket
@@ -87,6 +87,6 @@ async def test_unread_connections_are_limited(address, tmp_path, monkeypatch):
 async def test_failed_start_is_retried(tmp_path, monkeypatch):
     monkeypatch.setattr(router_process, "RESTART_DELAY", 0)
     # Only the cancellation in the second start may end the loop.
-    monkeypatch.setattr(asyncio, "create_subprocess_exec", AsyncMock(side_effect=[OSError, asyncio.CancelledError]))
+    monkeypatch.setattr("subprocess.Popen", Mock(side_effect=[OSError, asyncio.CancelledError]))
     with pytest.raises(asyncio.CancelledError):
         await router_process.run_router([], tmp_path, tmp_path / "router")

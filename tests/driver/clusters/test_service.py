@@ -11,8 +11,10 @@ import pytest
 from computemesh._version import __version__
 from computemesh.driver.app import ListenConfig, create_driver
 from computemesh.driver.clusters.cluster import Cluster, limit_demand
+from computemesh.driver.clusters.service import choose_driver
 from computemesh.driver.state.caller import Caller, set_caller
 from computemesh.driver.state.journal import Journal
+from computemesh.driver.state.model import DriverRecord
 from computemesh.environments.compatibility import MAX_PACKAGES
 from computemesh.models.clusters import AllocationState, AllocationStatus, ClusterRequest, Demand
 from computemesh.models.environment import EnvironmentSpec, Package
@@ -163,29 +165,28 @@ async def test_restricted_node_does_not_delay_failure(driver):
 async def test_too_many_added_packages_are_reported(driver):
     cluster = await start(driver, *(Package(f"p{number}", "1") for number in range(MAX_PACKAGES - 1)))
     cluster.supervisor.started = True
-    updates = asyncio.create_task(cluster._install_packages())
+    updates = asyncio.create_task(cluster._install_packages(driver.drivers.own))
     assert driver.clusters.start("alice", request(PROJECT)) is cluster
     await cluster.wait_until_settled(5)
     assert f"the limit is {MAX_PACKAGES}" in cluster.describe().error
     assert updates.cancel()
 
 
-async def test_cluster_is_closed_if_journal_fails(driver, monkeypatch):
+async def test_failed_stop_changes_nothing(driver, monkeypatch):
     cluster = await start(driver)
     with monkeypatch.context() as patch:
         patch.setattr(Journal, "append", Mock(side_effect=OSError("disk full")))
         with pytest.raises(OSError, match="disk full"):
             driver.clusters.stop(cluster, "it was idle")
-    await driver.clusters.stop_all()
-    assert not (driver.clusters.context.directory / cluster.id).exists()
+    assert driver.clusters.list() == [cluster]
 
 
 async def test_checks_continue_after_error(driver, monkeypatch):
     monkeypatch.setattr("computemesh.driver.core.CHECK_INTERVAL", 0.01)
-    enforce_limits = AsyncMock(side_effect=OSError)
-    monkeypatch.setattr(driver.clusters, "_enforce_limits", enforce_limits)
+    check = Mock(side_effect=OSError, __qualname__="check")
+    monkeypatch.setattr(driver.clusters, "check", check)
     await driver.start()
-    await async_wait_for(lambda: enforce_limits.await_count > 1)
+    await async_wait_for(lambda: check.call_count > 1)
 
 
 async def test_removed_node_is_forgotten(driver):
@@ -197,13 +198,28 @@ async def test_removed_node_is_forgotten(driver):
 
 
 async def test_stopping_scheduler_has_memory_limit(driver, monkeypatch):
-    cluster, exited = await start(driver), asyncio.Event()
-    cluster.supervisor = Mock(close=exited.wait, **{"process.state": Mock(pid=7, work="/")})
-    monkeypatch.setattr("computemesh.driver.clusters.service.find_violations", lambda *_: {7: "too much memory"})
-    driver.clusters.stop(cluster, "test")
-    await driver.clusters.check()
-    exited.set()
-    cluster.supervisor.kill.assert_called_once()
+    host, exited = driver.drivers.own, asyncio.Event()
+    process = AsyncMock(state=Mock(pid=7, work="/"), stderr=None, wait=exited.wait, kill=Mock(side_effect=exited.set))
+    monkeypatch.setattr("computemesh.driver.clusters.host.SchedulerProcess.find", lambda _file: process)
+    monkeypatch.setattr("computemesh.driver.clusters.host.find_violations", lambda *_: {7: "too much memory"})
+    (host.directory / "alice-1").mkdir()
+    host.adopt()
+    removal = asyncio.create_task(host.remove("alice-1", graceful=True))
+    await async_wait_for(lambda: process.stop.await_count)
+    await host.enforce_limits()
+    await removal
+    process.kill.assert_called_once()
+
+
+def test_schedulers_are_spread():
+    drivers = [DriverRecord(name, "", "", isolating=name != "c") for name in "abc"]
+
+    def choose(user, *hosts, allow_unsandboxed=False):
+        return choose_driver(user, drivers, [Mock(user="alice", driver=host) for host in hosts], allow_unsandboxed)
+
+    assert choose("bob", "a", "b") == "c"
+    assert choose("alice", *"aabbc") == choose("bob", *"aabbc", allow_unsandboxed=True) == "c"
+    assert choose("bob", *"aabbc") == "a"  # Driver c cannot isolate Bob from Alice.
 
 
 def test_report_names_only_known_nodes():

@@ -1,6 +1,6 @@
-"""Receives the TCP connections that the driver's router has accepted for this cluster.
+"""Receives the TCP connections that the driver's router has accepted for a scheduler or for the driver itself.
 
-The router passes the socket itself, so it neither copies nor decrypts the cluster's traffic.
+The router passes the socket itself, so it neither copies nor decrypts the traffic.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections.abc import Callable
 
 from tornado.netutil import add_accept_handler
 
-logger = logging.getLogger("computemesh.scheduler_plugin")
+logger = logging.getLogger(__name__)
 
 ConnectionHandler = Callable[[socket.socket, tuple[object, ...]], object]
 """Takes a connected socket and the address of its peer."""

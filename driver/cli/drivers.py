@@ -1,0 +1,180 @@
+"""The ``mesh drivers`` commands and ``mesh down``."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING
+from urllib.parse import quote
+
+import click
+
+from computemesh.driver.cli.connection import connect_as_admin
+from computemesh.security.credentials import home_directory
+from computemesh.utils.cli_options import with_home, with_json
+from computemesh.utils.formatting import escape_control_characters, format_count
+
+if TYPE_CHECKING:
+    from computemesh.driver.state.model import ClusterRecord
+    from computemesh.models.clusters import ClusterInfo
+    from computemesh.models.drivers import DriverInfo
+    from computemesh.net.api_client import DriverClient
+
+ELECTION_TIMEOUT, SHUTDOWN_TIMEOUT = 30.0, 120.0  # seconds
+
+
+@click.group()
+def drivers() -> None:
+    """List, add and remove drivers, and change the leader."""
+
+
+@drivers.command(name="list")
+@with_json
+@with_home
+def list_drivers(as_json: bool, home: Path | None) -> None:
+    """List the drivers with their roles, versions and numbers of schedulers."""
+    from computemesh.driver.cli.tables import show_drivers
+    from computemesh.protocol.codec import to_builtins
+
+    listed = _fetch_drivers(connect_as_admin(home))
+    if as_json:
+        click.echo(json.dumps(to_builtins(listed)))
+    else:
+        show_drivers(listed)
+
+
+@drivers.command()
+@click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
+@with_home
+def add(file: Path, home: Path | None) -> None:
+    """Write a bundle with which another machine becomes a driver.
+
+    Run this on a driver's machine. FILE contains the CA's key and the URLs of the database, with their passwords. Copy
+    it to the new machine over a secure channel, run `mesh up --bundle FILE` there, and delete both copies.
+    """
+    from computemesh.driver.app import load_listen_config
+    from computemesh.driver.leadership.bundle import Bundle, read_keys, write_bundle
+
+    directory = home_directory(home)
+    if (listen := load_listen_config(directory)) is None:
+        raise click.ClickException(f"No driver has run in {directory}. Run this command on a driver's machine.")
+    if not listen.state:
+        raise click.ClickException(
+            "This mesh keeps its state in SQLite, which only one driver can use. "
+            "Move it with `mesh state move --to postgresql://...` first."
+        )
+    connect_as_admin(directory).post("/v1/drivers", {})
+    write_bundle(file, Bundle(read_keys(directory / "driver"), listen.state, listen.election, listen.storage))
+    click.echo(f"Wrote {file}. It contains the CA's key. Copy it to the new machine, and run there:\n")
+    click.secho(f"  mesh up --bundle {file.name}\n", fg="green")
+    click.echo("Then delete both copies.")
+
+
+@drivers.command()
+@click.argument("address", metavar="HOST:PORT")
+@with_home
+def remove(address: str, home: Path | None) -> None:
+    """Remove a stopped driver from the list.
+
+    Its machine still has the mesh's keys. Delete its home directory, and change the database's password.
+    """
+    connect_as_admin(home).delete(f"/v1/drivers/{quote(address, safe='')}")
+    click.echo(f"Driver {address} is removed.")
+
+
+@drivers.command(name="step-down")
+@with_json
+@with_home
+def step_down(as_json: bool, home: Path | None) -> None:
+    """Make another driver the leader, and wait for it.
+
+    All work continues, and no scheduler is restarted.
+    """
+    from computemesh.models.drivers import DriverRole
+
+    client = connect_as_admin(home)
+    previous, deadline = client.post("/v1/step-down", {})["previous"], time.monotonic() + ELECTION_TIMEOUT
+    while (leader := next(row.address for row in _fetch_drivers(client) if row.role is DriverRole.LEADER)) == previous:
+        if time.monotonic() > deadline:
+            raise click.ClickException(f"{previous} is still the leader. Check the logs of the other drivers.")
+        time.sleep(0.2)
+    result = {"previous": previous, "leader": leader}
+    click.echo(json.dumps(result) if as_json else f"{previous} stepped down. The leader is {leader}.")
+
+
+@click.command()
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@with_home
+def down(yes: bool, home: Path | None) -> None:
+    """Stop all clusters and all drivers.
+
+    The clusters' tasks, results and named jobs are lost. The command lists them and asks for confirmation. Nodes,
+    users, credits and batch jobs are kept, and batch jobs continue after the next `mesh up`.
+
+    To restart or upgrade a driver without losing work, press Ctrl-C or send it SIGTERM instead.
+    """
+    if _stop_leftovers(home_directory(home), yes):
+        return
+    client = connect_as_admin(home)
+    _confirm(_list_losses(client), yes)
+    unreachable = client.post("/v1/shutdown", {}, timeout=SHUTDOWN_TIMEOUT)["unreachable"]
+    click.echo("The mesh is down. Nodes reconnect after the next `mesh up`.")
+    if unreachable:
+        raise click.ClickException(f"These drivers did not respond, and may still run: {', '.join(unreachable)}.")
+
+
+def _fetch_drivers(client: DriverClient) -> list[DriverInfo]:
+    from computemesh.models.drivers import DriverInfo
+    from computemesh.protocol.codec import from_builtins
+
+    return from_builtins(client.get("/v1/drivers"), list[DriverInfo])
+
+
+def _stop_leftovers(home: Path, yes: bool) -> bool:
+    """End the work of a mesh whose only driver has run in `home` and has stopped. Return False for other meshes."""
+    if not (home / "driver" / "listen.json").exists():
+        return False
+    import asyncio
+
+    from computemesh.driver.app import HomeLockedError, load_listen_config, lock_home
+    from computemesh.driver.shutdown import stop_clusters, stop_processes
+
+    def confirm(clusters: list[ClusterRecord]) -> None:
+        _confirm(
+            [f"cluster {record.id} of {record.user}: any tasks, results and named jobs" for record in clusters], yes
+        )
+
+    if (listen := load_listen_config(home)) is None or listen.state:
+        return False
+    try:
+        with lock_home(home):
+            stop_clusters(home, confirm)
+            asyncio.run(stop_processes(home, graceful=True))
+    except HomeLockedError:
+        return False
+    click.echo("The mesh is down. Nodes stop their workers after the next `mesh up`.")
+    return True
+
+
+def _list_losses(client: DriverClient) -> list[str]:
+    from computemesh.models.batch import SDK_KIND
+    from computemesh.net.job_client import JobClient
+
+    def describe(cluster: ClusterInfo) -> str:
+        running = sum(allocation.running for allocation in cluster.allocations.values())
+        counts = f"{format_count(running, 'running task')}, {format_count(cluster.clients, 'connected client')}"
+        return f"cluster {cluster.id} of {cluster.user}: {counts}, and all of its results"
+
+    named = [job for job in JobClient(client).list_jobs(all_users=True) if job.kind == SDK_KIND and job.name]
+    return [*map(describe, client.clusters()), *(f"named job {job.name} of {job.user} ({job.state})" for job in named)]
+
+
+def _confirm(losses: Sequence[str], yes: bool) -> None:
+    if losses:
+        click.echo("This work will be lost:")
+        for loss in losses:
+            click.echo(f"  {escape_control_characters(loss)}")
+        if not yes:
+            click.confirm("Stop the mesh?", abort=True)

@@ -1,0 +1,204 @@
+"""Three drivers that share a PostgreSQL database."""
+
+from __future__ import annotations
+
+import http.client
+import json
+import signal
+import ssl
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, closing
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+from computemesh.exceptions import RequestRejectedError
+from computemesh.net.api_client import DriverClient
+from computemesh.security.credentials import load_identity
+from computemesh.testing import MeshHarness, run_cli, wait_for
+from computemesh.testing.processes import is_alive
+from computemesh.testing.services import EtcdServer, PostgresServer
+
+pytestmark = pytest.mark.ha
+
+DRIVERS = "driver", "second", "third"
+
+
+@dataclass
+class Mesh:
+    harness: MeshHarness
+    database: PostgresServer
+
+
+@pytest.fixture
+def mesh(request, tmp_path) -> Iterator[Mesh]:
+    with ExitStack() as stack:
+        database = stack.enter_context(PostgresServer())
+        options = ["--state", database.url, "--storage", str(tmp_path / "storage")]
+        if getattr(request, "param", "") == "etcd":
+            options += ["--election", stack.enter_context(EtcdServer()).url]
+        harness = stack.enter_context(MeshHarness(environment={"DASK_COMPUTEMESH__DRIVER__FAILOVER_TIMEOUT": "8 s"}))
+        harness.start_driver(*options)
+        harness.add_drivers(*DRIVERS[1:])
+        yield Mesh(harness, database)
+
+
+def probe(harness, driver, path, **headers):
+    """Send a request without a certificate, as a load balancer does."""
+    context = ssl.create_default_context(cafile=harness.home / "admin" / "ca.crt")
+    with closing(http.client.HTTPSConnection(harness.get_address(driver), context=context, timeout=30)) as connection:
+        connection.request("GET", path, headers=headers)
+        return connection.getresponse()
+
+
+def run(harness, *arguments, driver="driver"):
+    result = run_cli(*arguments, "--home", str(harness.get_home(driver)))
+    assert result.returncode == 0, result.stderr
+    return result.stdout
+
+
+def make_task(directory: Path):
+    def task(name):
+        with (directory / f"{name}.starts").open("a") as file:
+            file.write("x")
+        while not (directory / "release").exists():
+            time.sleep(0.05)
+        return name
+
+    return task
+
+
+def test_roles(mesh):
+    harness = mesh.harness
+    listed = json.loads(run(harness, "drivers", "list", "--json", driver="third"))
+    assert sorted(row["role"] for row in listed) == ["follower", "follower", "leader"]
+    assert [probe(harness, name, "/healthz").status for name in DRIVERS] == [200, 200, 200]
+    assert [probe(harness, name, "/readyz").status for name in DRIVERS] == [200, 503, 503]
+    page = probe(harness, "second", "/ui/", accept="text/html")
+    assert (page.status, page.getheader("location")) == (307, f"https://{harness.address}/ui/")
+    assert "This driver is a follower" in wait_for(lambda: harness.log("second"))
+
+    # A revocation of the local administrator reaches the copies on all drivers, which then get new certificates.
+    certificate = (harness.get_home("second") / "admin" / "own.crt").read_bytes()
+    run(harness, "revoke", "admin")
+    wait_for(lambda: (harness.get_home("second") / "admin" / "own.crt").read_bytes() != certificate)
+    wait_for(lambda: DriverClient(load_identity(harness.get_home("second") / "admin")).status())
+
+
+def test_driver_needs_bundle(mesh, tmp_path):
+    harness = mesh.harness
+    ports = "--port", str(harness.reserve_port()), "--scheduler-port", str(harness.reserve_port())
+    urls = "--state", mesh.database.url, "--storage", str(tmp_path / "storage")
+    result = run_cli("up", "--home", str(tmp_path / "stranger"), *ports, *urls)
+    assert result.returncode == 1
+    assert "mesh drivers add" in result.stderr
+    assert not list((tmp_path / "stranger").glob("driver/authority*"))
+
+
+def test_rolling_restart_keeps_schedulers(mesh):
+    harness = mesh.harness
+    harness.node_options = ("--dedicated", "--threads", "3", "--memory", "2GB")
+    harness.start_nodes("desk")
+    users = "alice", "bob", "carol"
+    clients = [harness.dask_client(harness.login(user), set_as_default=False) for user in users]
+    assert [row.schedulers for row in harness.list_drivers().values()] == [1, 1, 1]
+    task = make_task(harness.shared)
+    futures = [client.submit(task, user) for client, user in zip(clients, users, strict=True)]
+    wait_for(lambda: len(list(harness.shared.glob("*.starts"))) == 3)
+    schedulers = [harness.scheduler_process(user) for user in users]
+
+    assert "stepped down" in run(harness, "drivers", "step-down")
+    assert harness.find_leader() != "driver"
+    for name in DRIVERS:
+        assert harness.stop(name) == 0
+        harness.launch_driver(name)
+        wait_for(lambda name=name: probe(harness, name, "/healthz").status == 200)
+        harness.wait_for_drivers(*DRIVERS)
+        wait_for(lambda: all(cluster.phase == "running" for cluster in harness.api.clusters()))
+
+    (harness.shared / "release").touch()
+    assert [future.result(60) for future in futures] == list(users)
+    assert [path.read_text() for path in harness.shared.glob("*.starts")] == ["x"] * 3
+    assert all(map(is_alive, schedulers))
+    assert [cluster.scheduler_starts for cluster in harness.api.clusters()] == [1, 1, 1]
+
+    output = run(harness, "down", "--yes", driver="second")
+    assert all(f"of {user}" in output for user in users)
+    assert [harness.processes[name].wait(60) for name in DRIVERS] == [0, 0, 0]
+    assert not any(map(is_alive, schedulers))
+
+
+@pytest.mark.parametrize("mesh", ["postgresql", "etcd"], indirect=True)
+def test_stopped_leader_is_replaced(mesh):
+    harness = mesh.harness
+    harness.start_nodes("desk")
+    before = harness.token()["identifier"]
+    harness.processes["driver"].send_signal(signal.SIGSTOP)
+    wait_for(lambda: any(probe(harness, name, "/readyz").status == 200 for name in DRIVERS[1:]), "a new leader")
+    after = harness.token()["identifier"]
+    harness.wait_for_nodes("desk")
+    harness.processes["driver"].send_signal(signal.SIGCONT)
+    harness.wait_for_drivers(*DRIVERS)
+    assert harness.find_leader() != "driver"
+    assert {before, after} <= {token["identifier"] for token in harness.api.get("/v1/tokens")}
+    assert not harness.events("node-dead")
+
+
+@pytest.mark.parametrize("fault", ["kill", "stop"])
+def test_scheduler_moves(mesh, fault):
+    harness = mesh.harness
+    harness.start_nodes("desk")
+    client = harness.dask_client(harness.login("alice"))
+    finished = client.submit(time.time_ns, pure=False)
+    wait_for(finished.done)
+    future, start = client.submit(make_task(harness.shared), "alice"), time.time_ns()
+    wait_for((harness.shared / "alice.starts").exists)
+    old, host = (
+        harness.scheduler_process(),
+        next(name for name, row in harness.list_drivers().items() if row.schedulers),
+    )
+    if fault == "kill":
+        harness.kill(host)
+    else:
+        harness.signal_tree(host, signal.SIGSTOP)
+
+    wait_for(lambda: harness.events("scheduler-moved"), "the scheduler to move")
+    (harness.shared / "release").touch()
+    assert future.result(90) == "alice"
+    assert finished.result(60) < start
+    assert (harness.shared / "alice.starts").read_text() == "x"
+    assert harness.list_drivers()[host].role == "offline"
+
+    if fault == "stop":
+        harness.signal_tree(host, signal.SIGCONT)
+        wait_for(lambda: not is_alive(old), "the driver to kill its outdated scheduler")
+    else:
+        run(harness, "drivers", "remove", harness.get_address(host), driver=harness.find_leader())
+        assert host not in harness.list_drivers()
+    assert client.submit(abs, -1).result(60) == 1
+
+
+def test_work_continues_without_database(mesh):
+    harness = mesh.harness
+    harness.start_nodes("desk")
+    client = harness.dask_client(harness.login("alice"))
+    future = client.submit(make_task(harness.shared), "alice")
+    wait_for((harness.shared / "alice.starts").exists)
+    token = harness.token()["identifier"]
+
+    mesh.database.kill()
+    wait_for(lambda: all(probe(harness, name, "/readyz").status == 503 for name in DRIVERS))
+    with pytest.raises(RequestRejectedError, match="database"):
+        harness.token()
+    (harness.shared / "release").touch()
+    assert future.result(60) == "alice"
+    assert client.submit(abs, -1).result(60) == 1
+
+    mesh.database.start()
+    harness.wait_for_drivers(*DRIVERS)
+    assert token in {token["identifier"] for token in harness.api.get("/v1/tokens")}
+    assert client.submit(abs, -2).result(60) == 2
+    assert [cluster.scheduler_starts for cluster in harness.api.clusters()] == [1]
+    assert not harness.events("node-dead")
