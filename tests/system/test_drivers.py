@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from computemesh.exceptions import RequestRejectedError
+from computemesh.exceptions import DriverUnreachableError, RequestRejectedError
 from computemesh.net.api_client import DriverClient
 from computemesh.security.credentials import load_identity
 from computemesh.testing import MeshHarness, run_cli, wait_for
@@ -30,6 +30,10 @@ DRIVERS = "driver", "second", "third"
 class Mesh:
     harness: MeshHarness
     database: PostgresServer
+    stack: ExitStack
+
+    def connect(self, user):
+        return self.stack.enter_context(self.harness.dask_client(self.harness.login(user), set_as_default=False))
 
 
 @pytest.fixture
@@ -42,14 +46,17 @@ def mesh(request, tmp_path) -> Iterator[Mesh]:
         harness = stack.enter_context(MeshHarness(environment={"DASK_COMPUTEMESH__DRIVER__FAILOVER_TIMEOUT": "8 s"}))
         harness.start_driver(*options)
         harness.add_drivers(*DRIVERS[1:])
-        yield Mesh(harness, database)
+        yield Mesh(harness, database, stack)
 
 
 def probe(harness, driver, path, **headers):
     """Send a request without a certificate, as a load balancer does."""
     context = ssl.create_default_context(cafile=harness.home / "admin" / "ca.crt")
     with closing(http.client.HTTPSConnection(harness.get_address(driver), context=context, timeout=30)) as connection:
-        connection.request("GET", path, headers=headers)
+        try:
+            connection.request("GET", path, headers=headers)
+        except ConnectionRefusedError as error:
+            raise DriverUnreachableError(str(error)) from None
         return connection.getresponse()
 
 
@@ -102,7 +109,7 @@ def test_rolling_restart_keeps_schedulers(mesh):
     harness.node_options = ("--dedicated", "--threads", "3", "--memory", "2GB")
     harness.start_nodes("desk")
     users = "alice", "bob", "carol"
-    clients = [harness.dask_client(harness.login(user), set_as_default=False) for user in users]
+    clients = [mesh.connect(user) for user in users]
     assert [row.schedulers for row in harness.list_drivers().values()] == [1, 1, 1]
     task = make_task(harness.shared)
     futures = [client.submit(task, user) for client, user in zip(clients, users, strict=True)]
@@ -150,7 +157,7 @@ def test_stopped_leader_is_replaced(mesh):
 def test_scheduler_moves(mesh, fault):
     harness = mesh.harness
     harness.start_nodes("desk")
-    client = harness.dask_client(harness.login("alice"))
+    client = mesh.connect("alice")
     finished = client.submit(time.time_ns, pure=False)
     wait_for(finished.done)
     future, start = client.submit(make_task(harness.shared), "alice"), time.time_ns()
@@ -183,7 +190,7 @@ def test_scheduler_moves(mesh, fault):
 def test_work_continues_without_database(mesh):
     harness = mesh.harness
     harness.start_nodes("desk")
-    client = harness.dask_client(harness.login("alice"))
+    client = mesh.connect("alice")
     future = client.submit(make_task(harness.shared), "alice")
     wait_for((harness.shared / "alice.starts").exists)
     token = harness.token()["identifier"]
