@@ -124,7 +124,7 @@ def create_api_application(driver: Driver, endpoint: DashboardEndpoint | None) -
     """Return the application for the driver's main port: the API and the dashboard."""
     events, nodes, clusters = driver.events, driver.nodes, {"clusters": driver.clusters}
     environments = {"environments": driver.environments, "libraries": driver.libraries}
-    jobs = {"jobs": driver.jobs, "directory": JobDirectory(driver.jobs, driver.clusters)}
+    jobs = {"jobs": driver.jobs, "directory": JobDirectory(driver.jobs, driver.clusters, driver.cluster_storage)}
     node_queries = {"nodes": nodes, "allocations": driver.allocations, **jobs}
     catalog, drivers = {"catalog": driver.models}, {"drivers": driver.drivers}
     routes: list[Route] = [

@@ -52,6 +52,11 @@ class BlockClient:
     def __init__(self, credentials: Path) -> None:
         self._client = WorkspaceClient(credentials, Purpose.STAGING)
 
+    @property
+    def failed_connections(self) -> int:
+        """The number of connections that were lost during a request."""
+        return self._client.failed_connections
+
     def call(self, operation: messages.StagingOperation) -> bytes:
         """Send a request to the scheduler, and return the data of its response."""
         return self._client.call(operation).data

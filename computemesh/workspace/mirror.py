@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import cache, cached_property
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -39,6 +39,7 @@ from computemesh.utils.directories import remove_tree
 from computemesh.workspace.blocks import BlockClient
 from computemesh.workspace.connection import WorkspaceClient, explain_error
 
+T = TypeVar("T")
 MIRROR_SUFFIX = ".staged-workspace"
 """Ends the name of a mirror's directory. Its subdirectory ``files`` repeats the client's absolute paths."""
 _lstat = os.lstat  # The path guard replaces this function.
@@ -335,7 +336,8 @@ class Mirror:
 
     def _update(self, is_shared: bool) -> None:
         """Make the copy equal to the client's files. With `is_shared`, keep the changes of the running tasks."""
-        with self._transfer("stage"):
+
+        def update() -> None:
             root = os.fsencode(self.directory.path)
             if self._is_job:
                 data = self._store.call(messages.GetJobSnapshot(root))
@@ -349,6 +351,20 @@ class Mirror:
                 if name and entry.kind is not EntryKind.HIDDEN
             }
             self._download(self._remove_outdated(wanted, is_shared))
+
+        with self._transfer("stage"):
+            self._repeat_after_restart(update)
+
+    def _repeat_after_restart(self, transfer: Callable[[], T]) -> T:
+        """Start a transfer again if a new scheduler lacks its blocks."""
+        while True:
+            failures = self._store.failed_connections + self._client.failed_connections
+            try:
+                return transfer()
+            except OSError as error:
+                has_reconnected = self._store.failed_connections + self._client.failed_connections > failures
+                if not has_reconnected or error.errno not in (errno.ENOENT, errno.EDQUOT):
+                    raise
 
     def _remove_outdated(self, wanted: Mapping[bytes, Entry], is_shared: bool) -> dict[bytes, Entry]:
         """Remove the local paths that the client lacks. Return the entries that must be written."""
@@ -450,11 +466,20 @@ class Mirror:
 
     def _save(self, changed: Mapping[bytes, _Version], removed: set[bytes]) -> None:
         copies: dict[bytes, _Copy] = {}
-        changes = [FileChange(name, None, self._copies[name].entry) for name in removed]
-        self._store.upload(self._read_changes(changed, changes, copies))
+
+        def send() -> tuple[list[FileChange], bytes]:
+            changes = [FileChange(name, None, self._copies[name].entry) for name in removed]
+            self._store.upload(self._read_changes(changed, changes, copies))
+            changes = order_changes(changes)
+            return changes, self._send(changes) if changes else b""
+
+        # The client may have applied a part of the changes of an unnamed task.
+        changes, response = self._repeat_after_restart(send) if self._is_job else send()
         if not changes:
             return
-        result = self._send(order_changes(changes))
+        result = self._store.load(msgspec.msgpack.decode(response, type=Blocks), CommitResult)
+        if result.error:
+            raise self._fail_save(changes[result.processed].path, f"{result.error} on the notebook's machine")
         for change in changes:
             self._copies.pop(change.path, None)
         for name, copy in copies.items():
@@ -509,18 +534,13 @@ class Mirror:
             changes.append(FileChange(name, entry, previous, append))
             copies[name] = _Copy(replace(entry, size=start + size), version, not append, contents.digest())
 
-    def _send(self, changes: list[FileChange]) -> CommitResult:
+    def _send(self, changes: list[FileChange]) -> bytes:
         root, blocks = os.fsencode(self.directory.path), self._store.save(changes)
         if self._store.find_missing(list_blocks(change.entry for change in changes)):
             raise OSError(errno.EDQUOT, "Later blocks have displaced earlier ones")
         if self._is_job:
-            data = self._store.call(messages.CommitJobChanges(root, blocks))
-        else:
-            data = self._client.call(messages.Commit(root, blocks)).data
-        result = self._store.load(msgspec.msgpack.decode(data, type=Blocks), CommitResult)
-        if result.error:
-            raise self._fail_save(changes[result.processed].path, f"{result.error} on the notebook's machine")
-        return result
+            return self._store.call(messages.CommitJobChanges(root, blocks))
+        return self._client.call(messages.Commit(root, blocks)).data
 
 
 def _read_file(path: Path, start: int, end: int) -> Iterator[bytes]:

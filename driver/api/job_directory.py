@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 import time
 from dataclasses import dataclass
+from http import HTTPStatus
 
 from computemesh.driver.clusters.cluster import Cluster
 from computemesh.driver.clusters.service import ClusterService
+from computemesh.driver.clusters.storage import ClusterStorage
 from computemesh.driver.dashboard.queries import Query
 from computemesh.driver.dashboard.responses import MAX_POLLED_SIZE, NamedJob, NamedJobs
 from computemesh.driver.dashboard.workload import take_evenly
@@ -18,6 +20,7 @@ from computemesh.security.certificates import Peer
 
 SCHEDULER_TIMEOUT = 3.0
 POLL_INTERVAL = 0.5
+_RESTORING = "Its scheduler is restarting. Try again in a few seconds."
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,8 +34,8 @@ class FoundJob:
 class JobDirectory:
     """Finds jobs of both kinds. Invalid requests raise `RequestRejectedError`."""
 
-    def __init__(self, jobs: JobService, clusters: ClusterService) -> None:
-        self._jobs, self._clusters = jobs, clusters
+    def __init__(self, jobs: JobService, clusters: ClusterService, storage: ClusterStorage) -> None:
+        self._jobs, self._clusters, self._storage = jobs, clusters, storage
 
     async def list_jobs(self, user: str | None, count: int) -> list[JobInfo]:
         """Return up to `count` jobs of one user or of all, newest first. Unfinished jobs take precedence.
@@ -57,6 +60,7 @@ class JobDirectory:
         """Return the only job of `peer` with this ID or name. See `JobService.get` for `manage`.
 
         With `change`, a name is also rejected if an unresponsive scheduler could have a job with that name.
+        The status is 425 if the job may be on a scheduler that is restarting.
         """
         matches, missing = [], None
         try:
@@ -67,10 +71,11 @@ class JobDirectory:
             missing = error
         if matches and JOB_ID.fullmatch(reference):
             return matches[0]
-        problem = ""
+        problem, status = "", HTTPStatus.CONFLICT
         for cluster, response in await self._query(peer.name, reference):
             if isinstance(response, str):
                 problem = f"Cannot check whether cluster {cluster.id} has a job {reference!r:.100}. {response}"
+                status = HTTPStatus.TOO_EARLY if response == _RESTORING else status
             elif job := next((job for job in response.jobs if job.name == reference), None):
                 matches.append(FoundJob(_describe(cluster, job), cluster))
         hint = "" if missing else f" For the batch job, use its ID {matches[0].info.id}."
@@ -81,8 +86,10 @@ class JobDirectory:
                 409,
             )
         if problem and (change or not matches):
-            raise RequestRejectedError(problem + hint, 409)
+            raise RequestRejectedError(problem + hint, status.value)
         if missing and not matches:
+            if reason := await self._storage.explain_end(peer.name, reference):
+                raise RequestRejectedError(reason, 404)
             raise missing
         return matches[0]
 
@@ -104,7 +111,11 @@ class JobDirectory:
         deadline = time.monotonic() + timeout
         while not job.info.state.finished and (remaining := deadline - time.monotonic()) > 0:
             await asyncio.sleep(min(POLL_INTERVAL, remaining))
-            job = await self.find(peer, job.info.id)
+            try:
+                job = await self.find(peer, job.info.id)
+            except RequestRejectedError as error:
+                if error.status != HTTPStatus.TOO_EARLY:
+                    raise
         return job.info
 
     async def cancel(self, job: FoundJob) -> CancelSummary:
@@ -116,17 +127,19 @@ class JobDirectory:
         return CancelSummary(counts.pending, counts.running, counts.finished)
 
     async def _query(self, user: str | None, name: str = "") -> list[tuple[Cluster, NamedJobs | str]]:
-        """Return the response of each running cluster, or the reason why it has none."""
+        """Return the response of each cluster that can have jobs, or the reason why it has none."""
 
         async def ask(cluster: Cluster) -> tuple[Cluster, NamedJobs | str]:
             try:
-                return cluster, await Query("named-jobs", NamedJobs, name).send(
-                    cluster, SCHEDULER_TIMEOUT, MAX_POLLED_SIZE
-                )
+                response = await Query("named-jobs", NamedJobs, name).send(cluster, SCHEDULER_TIMEOUT, MAX_POLLED_SIZE)
             except RequestRejectedError as error:
-                return cluster, f"{error!s:.300}"
+                if error.status != 503 or not self._storage.has_entries(cluster.id):
+                    return cluster, f"{error!s:.300}"
+                return cluster, f"{cluster.describe().error:.300}" if cluster.failed else _RESTORING
+            return cluster, _RESTORING if response.restoring and self._storage.has_entries(cluster.id) else response
 
-        return await asyncio.gather(*(ask(cluster) for cluster in self._clusters.list(user) if cluster.running))
+        clusters = (item for item in self._clusters.list(user) if item.running or self._storage.has_entries(item.id))
+        return await asyncio.gather(*map(ask, clusters))
 
 
 def _rank(job: JobInfo) -> tuple[bool, float]:

@@ -104,6 +104,7 @@ class NamedJobs(Struct):
 
     jobs: Rows[NamedJob]
     omitted: Count
+    restoring: bool = False
 
 
 class TaskLocation(Struct):

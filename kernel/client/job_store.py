@@ -12,25 +12,28 @@ from collections.abc import Sequence
 from dask.typing import Key
 from distributed import Client, rpc
 
+from computemesh.exceptions import SchedulerRestartedError
 from computemesh.kernel.client import dask_compat
 from computemesh.models.jobs import DetachedJobRecord, parse_job_record
+from computemesh.protocol.dask_extensions import CHECK_STORAGE_OP
 from computemesh.security.dask_tls import ClusterSecurity
 
 LIST_TIMEOUT = 10.0  # seconds
 
 
 def publish(client: Client, record: DetachedJobRecord, keys: Sequence[Key]) -> None:
-    """Retain `keys` on the scheduler until `record` is deleted."""
-    dask_compat.call_scheduler(
-        client,
-        "publish_put",
-        names=[record.dataset],
-        keys=[list(keys)],
-        data=[None],
-        override=True,
-        client=client.id,
-        uid=_flush(client),
-    )
+    """Retain `keys` on the scheduler until `record` is deleted. On a mesh, wait until the driver has stored them."""
+    dataset = {"names": [record.dataset], "keys": [list(keys)], "data": [None], "override": True}
+    try:
+        dask_compat.call_scheduler(client, "publish_put", **dataset, client=client.id, uid=_flush(client))
+    except SchedulerRestartedError:  # The job may have been stored. In that case, it replaces itself.
+        dask_compat.call_scheduler(client, "publish_put", **dataset, client=client.id, uid=_flush(client))
+
+
+def check_storage(client: Client) -> None:
+    """Raise `RequestRejectedError` if the client's cluster is on a mesh whose driver cannot store a job now."""
+    if isinstance(client.security, ClusterSecurity):
+        dask_compat.call_scheduler(client, CHECK_STORAGE_OP)
 
 
 def list_records(client: Client) -> list[DetachedJobRecord]:

@@ -12,6 +12,7 @@ from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from html import escape
+from http import HTTPStatus
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
@@ -54,6 +55,9 @@ JobStatus = Literal["running", "waiting", "failed", "finished", "released"]
 
 MAX_LOCAL_JOBS = 500
 MAX_LISTED_JOBS = 10_000
+RESTORE_TIMEOUT = 600.0
+"""Seconds to wait for a restarting scheduler, which may have to build its environment on another driver."""
+RESTORE_POLL_INTERVAL = 0.25  # seconds
 _NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}")
 _ACTIVE_STATUSES = frozenset({"running", "waiting"})
 _STATUS_BY_TASK_STATE: dict[str | None, JobStatus] = {
@@ -184,8 +188,8 @@ class Job:
         """
         if released := self.counts.get("released"):
             raise JobNotFoundError(
-                f"{released} of {len(self._keys)} results of job {self.id} were released, cancelled or lost in a "
-                "scheduler restart. Submit the job again."
+                f"{released} of {len(self._keys)} results of job {self.id} were released, cancelled or lost. "
+                "Submit the job again."
             )
         deadline = None if timeout is None else time.monotonic() + timeout
         results = [
@@ -321,7 +325,8 @@ def keep(
 ) -> Job:
     """Keep tasks and their results on the mesh after this process exits.
 
-    Any process of the same user can retrieve them with `job`. They do not survive a scheduler restart.
+    Any process of the same user can retrieve them with `job`. On a mesh, this function returns after the driver has
+    stored the tasks, and they continue after a restart of the scheduler or the driver.
 
     Parameters
     ----------
@@ -345,6 +350,9 @@ def keep(
     ------
     InvalidRequirementError
         If `name` or `ttl` is invalid, or `futures` is empty.
+    RequestRejectedError
+        If the driver is unavailable, or your jobs would exceed ``clusters.storage-limit``. An existing job with this
+        name is not replaced.
 
     Examples
     --------
@@ -405,6 +413,8 @@ def jobs() -> JobList:
 def job(id: str | int) -> Job | BatchJob:  # noqa: A002
     """Retrieve one of your jobs. A batch job needs no cluster.
 
+    If a scheduler is restarting, this function waits until it has restored its jobs.
+
     Parameters
     ----------
     id : str or int
@@ -432,17 +442,17 @@ def job(id: str | int) -> Job | BatchJob:  # noqa: A002
     try:
         info = _find_newest(queue, name)
     except DriverError as error:
-        is_missing = isinstance(error, RequestRejectedError) and error.status < 500
+        is_missing = isinstance(error, RequestRejectedError) and error.status < HTTPStatus.TOO_EARLY
         # The driver also knows the SDK jobs, so a misspelled name need not start a cluster.
         is_unknown = isinstance(error, RequestRejectedError) and error.status == 404 and connection is None
         if is_unknown or JOB_ID.fullmatch(name):
             raise (JobNotFoundError(str(error)) if is_missing else error) from None
         try:
             return _find_cluster_job(id)
-        except JobNotFoundError:
-            if is_missing:
-                raise
-            raise error from None
+        except JobNotFoundError as unknown:
+            if not is_missing:
+                raise error from None
+            raise JobNotFoundError(f"{error} {unknown}") from None  # The driver knows why a job has ended.
     if info.kind == SDK_KIND:
         return _find_cluster_job(id)
     found = create_handle(queue, info)
@@ -463,14 +473,18 @@ def _open_queue(mesh: Mesh | None) -> JobClient | None:
 
 
 def _find_newest(queue: JobClient, name: str) -> JobInfo:
-    try:
-        return queue.get(name)
-    except RequestRejectedError as error:
-        if error.status == 409:  # The driver does not choose between a batch job and an SDK job.
-            for info in queue.list_jobs(count=MAX_LISTED_JOBS):
-                if info.name == name:
-                    return info
-        raise
+    deadline = time.monotonic() + RESTORE_TIMEOUT
+    while True:
+        try:
+            return queue.get(name)
+        except RequestRejectedError as error:
+            if error.status == 409:  # The driver does not choose between a batch job and an SDK job.
+                for info in queue.list_jobs(count=MAX_LISTED_JOBS):
+                    if info.name == name:
+                        return info
+            if error.status != HTTPStatus.TOO_EARLY or time.monotonic() > deadline:
+                raise
+        time.sleep(RESTORE_POLL_INTERVAL)
 
 
 def _find_cluster_job(id: str | int) -> Job:  # noqa: A002
@@ -493,19 +507,7 @@ def _find_cluster_job(id: str | int) -> Job:  # noqa: A002
             return _load_job(other.client(), other.record)
     records += [other.record for other in others]
     names = ", ".join([*(record.id for record in records), *_local_jobs]) or "none"
-    raise JobNotFoundError(f"User {_get_user()} has no job {id!r}. Known jobs: {names}. {_explain_missing_job(mesh)}")
-
-
-def _explain_missing_job(mesh: Mesh) -> str:
-    if mesh.cluster is not None and (info := mesh.cluster.session.try_refresh()).scheduler_restarted_at:
-        return (
-            f"The scheduler of cluster {info.id} was restarted on {_format_time(info.scheduler_restarted_at)}, and all "
-            "earlier jobs were lost. Submit them again."
-        )
-    return (
-        "Unnamed jobs end with their process. Named jobs expire after their ttl, and are lost if their cluster is "
-        "stopped or its scheduler is restarted."
-    )
+    raise JobNotFoundError(f"User {_get_user()} has no job {id!r}. Known jobs: {names}.")
 
 
 def next_job_number() -> int:

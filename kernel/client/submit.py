@@ -22,6 +22,7 @@ from computemesh.kernel.batch.handle import BatchJob
 from computemesh.kernel.client.connection import Mesh, TaskReference, get_mesh
 from computemesh.kernel.client.futures import MeshFuture, as_mesh_future, translate_errors
 from computemesh.kernel.client.job_files import stage_job_inputs
+from computemesh.kernel.client.job_store import check_storage
 from computemesh.kernel.client.jobs import Job, keep, parse_ttl, register_job, validate_job_name
 from computemesh.kernel.client.options import MapKeywords, SubmitKeywords, get_options, split_keywords, validate_options
 from computemesh.kernel.client.upload_cache import Uploader
@@ -85,7 +86,7 @@ def submit(function: Callable[..., object], /, *args: object, **kwargs: object) 
     SerializationError
         If the function or an argument cannot be serialized.
     DriverError
-        If the connection is lost and cannot be restored.
+        If the connection is lost and cannot be restored, or if the driver cannot store a named job.
 
     Examples
     --------
@@ -439,6 +440,8 @@ def submit_calls(
     rows = list(rows)
     if not rows:
         return []
+    if is_job:
+        check_storage(client)  # Tasks can start before the job is stored.
     is_job = is_job and spec.get("executor") != "thread" and stage_job_inputs(mesh)
     with local_modules_by_value():
         shared = pack_function(function, shared_kwargs, uploader, collect_uploads(mesh))
@@ -504,7 +507,13 @@ def _record_job(
 ) -> None:
     title = get_function_name(function)
     if name is not None:
-        keep(futures, name, ttl=ttl, kind=kind, title=title)
+        try:
+            keep(futures, name, ttl=ttl, kind=kind, title=title)
+        except Exception:
+            # The traceback refers to the futures, so their tasks would continue.
+            for future in futures:
+                future.release()  # type: ignore[no-untyped-call]
+            raise
     elif futures:
         register_job(kind, title, futures)
 

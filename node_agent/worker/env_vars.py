@@ -15,10 +15,10 @@ class EnvVarsPlugin(WorkerPlugin):
 
     def setup(self, worker: Worker) -> None:
         """Register the handlers."""
-        self._version = 0
+        self.variables = env_vars.EnvVars()
         worker.handlers[SET_ENV_VARS_OP] = worker.stream_handlers[SET_ENV_VARS_OP] = self._set
 
     def _set(self, variables: env_vars.EnvVars) -> None:
-        if variables.version > self._version:
-            self._version = variables.version
+        if variables.version > self.variables.version:
+            self.variables = variables
             env_vars.apply(variables.values)

@@ -36,6 +36,7 @@ from computemesh.node_agent.worker.config import (
 from computemesh.node_agent.worker.env_vars import EnvVarsPlugin
 from computemesh.node_agent.worker.preemption import flush_messages, pause_and_requeue, resume_worker
 from computemesh.node_agent.worker.quorum import ComparisonPlugin, DigestPlugin
+from computemesh.node_agent.worker.recall import RecallPlugin
 from computemesh.node_agent.worker.reconnect import DetachedTasks, has_scheduler_exited
 from computemesh.node_agent.worker.results import ResultPiecesPlugin
 from computemesh.node_agent.worker.task_logs import TaskLogPlugin
@@ -162,6 +163,7 @@ class _WorkerProcess:
                 ComparisonPlugin(),
                 ResultPiecesPlugin(),
                 EnvVarsPlugin(),
+                RecallPlugin(),
             ),
         )
         dask_compat.disable_http_server(worker)

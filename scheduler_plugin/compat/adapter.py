@@ -176,6 +176,60 @@ class SchedulerAdapter:
         self.patches.patch_handler(self.scheduler.handlers, "restart_workers", restart_workers)
         self.patches.patch_handler(self.scheduler.handlers, "identity", identity)
 
+    def override_datasets(
+        self,
+        put: Callable[[Sequence[Key], Sequence[Sequence[Key]], Sequence[object], bool], Awaitable[None]],
+        delete: Callable[[Sequence[Key]], Awaitable[None]],
+        before_request: Callable[[], Awaitable[None]],
+        before_release: Callable[[Collection[Key], str], None],
+        before_forced_cancel: Callable[[Collection[Key]], None],
+    ) -> None:
+        """Replace the handlers that change published datasets.
+
+        `before_release` gets the keys and the client whenever the scheduler itself releases keys for a client.
+        """
+        scheduler, extension = self.scheduler, self.scheduler.extensions["publish"]
+        original_release, original_cancel = scheduler.client_releases_keys, scheduler.stream_handlers["cancel-keys"]
+
+        async def publish_put(
+            names: Sequence[Key],
+            keys: Sequence[Sequence[Key]],
+            data: Sequence[object],
+            override: bool,
+            client: str,
+            uid: bytes,
+        ) -> None:
+            await extension._sync_batched_send(client, uid)
+            await before_request()
+            await put(names, keys, data, override)
+
+        async def publish_delete(names: Sequence[Key], client: str, uid: bytes) -> None:
+            await extension._sync_batched_send(client, uid)
+            await before_request()
+            await delete(names)
+
+        async def publish_list() -> object:
+            await before_request()
+            return extension.list()
+
+        async def publish_get(names: Sequence[Key]) -> object:
+            await before_request()
+            return extension.get(names)
+
+        def release_keys(keys: Collection[Key], client: str, stimulus_id: str | None = None) -> None:
+            before_release(keys, client)
+            original_release(keys, client, stimulus_id)
+
+        def cancel_keys(keys: Collection[Key], force: bool, **details: object) -> None:
+            if force:
+                before_forced_cancel(keys)
+            original_cancel(keys=keys, force=force, **details)
+
+        self.patches.patch_handler(scheduler.stream_handlers, "cancel-keys", cancel_keys)
+        for handler in (publish_put, publish_delete, publish_list, publish_get):
+            self.patches.patch_handler(scheduler.handlers, handler.__name__, handler)
+        self.patches.patch_method(scheduler, "client_releases_keys", release_keys)
+
     def override_replica_placement(self, find_recipient: ReplicaOverride, find_dropper: ReplicaOverride) -> None:
         """Replace the choices of the active memory manager, if the scheduler has one."""
         amm: ActiveMemoryManagerExtension | None = self.scheduler.extensions.get("amm")

@@ -91,6 +91,8 @@ class Adoption:
         """The tasks that may use the work of a late worker."""
         self.awaits_clients: Callable[[], bool] = bool
         """Whether a client of the previous scheduler may still return."""
+        self.awaits_datasets: Callable[[], bool] = bool
+        """Whether the published datasets of the previous scheduler are still being restored."""
         self.inventory_received: Hook[WorkerState, Inventory] = Hook()
         restore.ignore_unknown_spans(adapter)
 
@@ -112,7 +114,7 @@ class Adoption:
     @property
     def holding(self) -> bool:
         """Whether workers or clients of a previous scheduler may still return."""
-        return time.monotonic() < self._held_until or self.awaits_clients()
+        return time.monotonic() < self._held_until or self.awaits_clients() or self.awaits_datasets()
 
     def get_nodes(self) -> set[str]:
         """Return the nodes whose workers must stay, although Dask knows of no work there."""
@@ -254,7 +256,7 @@ class Adoption:
     async def restore(
         self,
         client: str,
-        graphs: Sequence[GraphMessage],
+        graphs: Sequence[GraphMessage | Graph],
         keys: Collection[Key],
         *,
         finished: Collection[Key] = (),
@@ -270,7 +272,7 @@ class Adoption:
         ----------
         client : str
             The name of a Dask client. It need not be connected.
-        graphs : sequence of GraphMessage
+        graphs : sequence of GraphMessage or Graph
             The graphs that define `keys` and their inputs, in the order of their submission.
         keys, finished, inactive, reused, abandoned : collection of Key
             See `computemesh.protocol.failover.ClientState`.
@@ -282,7 +284,7 @@ class Adoption:
         for key in [key for graph in loaded for key in graph.actors if key in finished]:
             tasks.pop(key, None)  # A new instance would not have the actor's state.
         await self.wait_for_workers()
-        await self._wait_for_data(tasks, active, abandoned)
+        await self._wait_for_data(client, tasks, active, abandoned)
 
         self._discard(reused)
         excluded = {*reused, *self._discard_shuffles(tasks, active)}
@@ -319,7 +321,9 @@ class Adoption:
     def _is_defined(self, tasks: Tasks, key: Key) -> bool:
         return key in tasks or key in self._scheduler.tasks
 
-    async def _wait_for_data(self, tasks: Tasks, keys: Collection[Key], abandoned: Collection[Key]) -> None:
+    async def _wait_for_data(
+        self, client: str, tasks: Tasks, keys: Collection[Key], abandoned: Collection[Key]
+    ) -> None:
         start = time.monotonic()
         while any(
             not self._is_defined(tasks, key) and key not in abandoned
@@ -327,6 +331,8 @@ class Adoption:
         ):
             nodes = self._registry.nodes
             is_late = any(name in nodes and nodes[name].health is not Health.DEAD for name in self._absent_nodes)
+            if client in self._scheduler.client_comms and self.awaits_datasets():  # A dataset may define the key.
+                start = time.monotonic()
             if time.monotonic() - start > (MAX_DATA_WAIT if is_late else MIN_DATA_WAIT):
                 return
             await asyncio.sleep(10 * POLL_INTERVAL)

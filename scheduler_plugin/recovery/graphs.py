@@ -38,12 +38,14 @@ class Graph:
         return keys
 
 
-def load_graphs(messages: Iterable[GraphMessage]) -> list[Graph]:
+def load_graphs(messages: Iterable[GraphMessage | Graph]) -> list[Graph]:
     """Deserialize graphs, which runs user code. A graph that fails is left out, so its keys count as lost."""
     graphs = []
     for message in messages:
         try:
-            graphs.append(Graph(message, *restore.materialize(message["expr_ser"])))
+            graphs.append(
+                message if isinstance(message, Graph) else Graph(message, *restore.materialize(message["expr_ser"]))
+            )
         except Exception:
             logger.exception("Cannot load a graph of the previous scheduler")
     return graphs

@@ -31,6 +31,7 @@ from computemesh.scheduler_plugin.compat.versions import ignore_python_patch_ver
 from computemesh.scheduler_plugin.diagnostics.dashboard import DaskDashboardServer
 from computemesh.scheduler_plugin.plugin import MeshPlugin
 from computemesh.scheduler_plugin.server.clients import ClientConnections
+from computemesh.scheduler_plugin.server.datasets import DurableDatasets
 from computemesh.scheduler_plugin.server.driver_connection import LOG_FORMAT, DriverLink
 from computemesh.scheduler_plugin.server.env_vars import ClusterEnvVars
 from computemesh.scheduler_plugin.server.garbage_collection import collect_when_idle
@@ -132,11 +133,15 @@ async def serve(
         plugin.recovery.adoption.expect(configuration.nodes, is_restart=configuration.previous_starts > 0)
         ReconnectHandler(plugin.adapter, plugin.lifecycle.reattachment.can_reattach_any)  # registers itself
         ClientConnections(plugin.adapter, config.get_seconds("clusters.client-grace-period"))
-        ClusterEnvVars(plugin.adapter)
+        variables = ClusterEnvVars(plugin.adapter)
+        datasets = DurableDatasets(
+            plugin.adapter, link.storage, scheduler.workspace.staging, variables, plugin.recovery.adoption
+        )
+        link.handlers |= {"named-jobs": datasets.describe_jobs, "cancel-named-job": datasets.cancel_job}
         plugin.adapter.override_gather(gather)
         link.attach(plugin)
         stop_accepting = accept_routed_connections(connections_socket, scheduler.accept)
-        jobs = (link.run(), scheduler.finished(), _wait_for_signal(), collect_when_idle())  # type: ignore[no-untyped-call]
+        jobs = (link.run(), datasets.run(), scheduler.finished(), _wait_for_signal(), collect_when_idle())  # type: ignore[no-untyped-call]
         done, pending = await asyncio.wait(map(asyncio.create_task, jobs), return_when=asyncio.FIRST_COMPLETED)
         stop_accepting()
         for task in pending:

@@ -19,6 +19,7 @@ from computemesh import config
 from computemesh.exceptions import ComputeMeshError
 from computemesh.protocol.base import Message
 from computemesh.protocol.channel import AsyncChannel
+from computemesh.protocol.cluster_storage import StorageResponse
 from computemesh.protocol.scheduler import (
     AllocationNotice,
     ConfigureScheduler,
@@ -35,9 +36,9 @@ from computemesh.protocol.scheduler import (
     apply_nodes_delta,
 )
 from computemesh.scheduler_plugin.diagnostics.failure_groups import group_failures
-from computemesh.scheduler_plugin.diagnostics.named_jobs import cancel_named_job, describe_named_jobs
 from computemesh.scheduler_plugin.hooks import Hook
 from computemesh.scheduler_plugin.plugin import MeshPlugin
+from computemesh.scheduler_plugin.server.storage_client import StorageClient
 from computemesh.scheduler_plugin.workers.registry import WorkerInfo
 
 logger = logging.getLogger("computemesh.scheduler_plugin")
@@ -93,6 +94,9 @@ class DriverLink:
         """Messages that arrived while the scheduler was starting."""
         self.list_plots: Callable[[], Awaitable[dict[str, list[str]]]] = _reject_plots_request
         """Starts the Dask dashboard server and returns the plot names."""
+        self.storage = StorageClient()
+        self.handlers: dict[str, Callable[[str], Awaitable[dict[str, Any]]]] = {}
+        """Further methods of `SchedulerRequest`. They receive its argument."""
 
     async def open(self) -> ConfigureScheduler:
         """Accept the driver's connection and return its first message.
@@ -130,6 +134,7 @@ class DriverLink:
         plugin.recovery.attribution.has_driver = True
         plugin.lifecycle.migration.send_to_driver = self._send
         plugin.allocation.reporter.connect(self._send)
+        self.storage.connect(self._send)
         self._attached.set()
         for message in self._backlog:
             self._handle_message(message)
@@ -145,6 +150,7 @@ class DriverLink:
             await self._serving
             self._plugin.lifecycle.migration.driver_offline = True
             self._plugin.allocation.reporter.connect(None)
+            self.storage.connect(None)
             if not await self._wait_for_driver():
                 return
             self._outgoing.appendleft(
@@ -155,6 +161,7 @@ class DriverLink:
                 self._send_worker_update(info, removed=False)
             self._plugin.lifecycle.migration.on_driver_reconnected()
             self._plugin.allocation.reporter.connect(self._send)
+            self.storage.connect(self._send)
             self._serving = asyncio.create_task(self._serve())
 
     async def _wait_for_driver(self) -> bool:
@@ -186,6 +193,8 @@ class DriverLink:
                 self._first_configuration.set_result(message)
             case _ if not self._attached.is_set():
                 self._backlog.append(message)
+            case StorageResponse():
+                self.storage.handle_response(message)
             case NodesSnapshot():
                 self._plugin.set_nodes(message.nodes)
             case NodesDelta():
@@ -243,10 +252,6 @@ class DriverLink:
                 return await diagnostics.progress.report()
             case "titles":
                 return self._plugin.jobs.get_titles()
-            case "named-jobs":
-                return describe_named_jobs(self._plugin.adapter.scheduler, request.argument)
-            case "cancel-named-job":
-                return cancel_named_job(self._plugin.adapter.scheduler, request.argument)
             case "running-tasks":
                 return diagnostics.running.describe_all(request.node)
             case "plots":
@@ -261,6 +266,8 @@ class DriverLink:
                 return await lifecycle.drainer.drain(request.argument, request.seconds or None)
             case "draining":
                 return lifecycle.drainer.get_remaining(request.argument)
+            case method if method in self.handlers:
+                return await self.handlers[method](request.argument)
         raise ComputeMeshError(
             f"Unknown scheduler request {request.method!r}. Check that the driver has the same version."
         )

@@ -8,7 +8,6 @@ import logging
 import os
 import time
 from collections.abc import Coroutine
-from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Protocol, TypeVar
 
@@ -28,6 +27,7 @@ MAX_SNAPSHOT_AGE = 5.0
 CLIENT_TIMEOUT = 30.0
 """Seconds after which the tasks of named jobs no longer wait for a response of the client."""
 MIN_CHARGED_SIZE = 2**14  # bytes
+SAVE_RETRY_INTERVAL = 1.0  # seconds
 MAX_REMEMBERED_COMMITS = 10_000
 
 
@@ -41,12 +41,32 @@ class ClientLink(Protocol):
         """Return the response to a request, or None if no client is connected."""
 
 
-@dataclass(slots=True, eq=False)
-class _PendingCommit:
+class StagingBackup(Protocol):
+    """Keeps a copy of the staged files for the next scheduler."""
+
+    async def wait_until_restored(self) -> None:
+        """Wait until the staging area has the files of the previous scheduler."""
+
+    def on_files_changed(self) -> None:
+        """Update the copy in the background."""
+
+    async def try_save_files(self) -> bool:
+        """Update the copy. Return False after a temporary failure, and raise `OSError` after any other."""
+
+
+class _PendingCommit(msgspec.Struct, eq=False):
     root: bytes
     changes: list[FileChange]
-    id: bytes = field(default_factory=lambda: os.urandom(16))
-    rejected: dict[bytes, str] = field(default_factory=dict)
+    id: bytes = msgspec.field(default_factory=lambda: os.urandom(16))
+    rejected: dict[bytes, str] = {}
+
+
+class StagedFiles(msgspec.Struct):
+    """The state of a `StagingArea` that named jobs depend on."""
+
+    snapshot: Snapshot | None
+    pending: dict[bytes, _PendingCommit]
+    refused: dict[bytes, _PendingCommit]
 
 
 class StagingArea:
@@ -74,6 +94,26 @@ class StagingArea:
         self._asked_at: float | None = None
         self._tasks: set[asyncio.Task[None]] = set()
         self._client_lock = asyncio.Lock()
+        self.backup: StagingBackup | None = None
+
+    def export(self) -> tuple[msgspec.Raw, set[str]]:
+        """Return the serialized `StagedFiles`, and the digests of the blocks that they refer to."""
+        files = StagedFiles(self._snapshot, self._pending, self._refused)
+        return msgspec.Raw(msgspec.msgpack.encode(files)), self._list_file_blocks()
+
+    def restore(self, files: StagedFiles) -> None:
+        """Continue with the state of a previous scheduler. The caller adds the blocks with `put_block`."""
+        self._snapshot, self._pending, self._refused = files.snapshot, files.pending, files.refused
+        self._commits = dict(files.pending)
+        self._save(CommitResult(0, {}))  # A task may be about to read this response of the previous scheduler.
+
+    def get_block_path(self, digest: str) -> Path:
+        """Return the file of a block, or raise `FileNotFoundError`."""
+        return self._store.get_path(digest)
+
+    def put_block(self, data: bytes) -> None:
+        """Store a block, or raise `StoreFullError`."""
+        self._store.put(data)
 
     async def handle(self, request: messages.StagingRequest) -> Response:
         """Return the response to a request."""
@@ -88,6 +128,8 @@ class StagingArea:
 
     async def _apply(self, request_id: bytes, operation: messages.StagingOperation) -> bytes:
         result: object = None
+        if self.backup is not None and self._needs_restored_files(operation):
+            await self.backup.wait_until_restored()
         match operation:
             case messages.GetBlock():
                 return self._store.get_path(operation.digest).read_bytes()
@@ -100,7 +142,11 @@ class StagingArea:
             case messages.CommitJobChanges():
                 commit = self._commits.get(request_id) or self._add_commit(request_id, operation)
                 await self._wait_for_client(self.deliver())
-                self._refused.pop(request_id, None)  # The task reports the error.
+                if self._refused.pop(request_id, None):  # The task reports the error.
+                    self._report_change()
+                # The task's result can outlive this scheduler, so the task must not end before its outputs are safe.
+                while request_id in self._pending and self.backup and not await self.backup.try_save_files():  # noqa: ASYNC110
+                    await asyncio.sleep(SAVE_RETRY_INTERVAL)
                 result = self._save(CommitResult(0, commit.rejected))
             case messages.DeliverJobChanges():
                 await self.deliver()
@@ -109,7 +155,17 @@ class StagingArea:
                 for key in operation.commits:
                     self._pending.pop(key, None)
                     self._refused.pop(key, None)
+                self._report_change()
         return msgspec.msgpack.encode(result)
+
+    def _needs_restored_files(self, operation: messages.StagingOperation) -> bool:
+        if isinstance(operation, messages.GetBlock):
+            return not self._store.contains(operation.digest)
+        return not isinstance(operation, messages.PutBlock | messages.FindMissingBlocks)
+
+    def _report_change(self) -> None:
+        if self.backup is not None:
+            self.backup.on_files_changed()
 
     async def _get_manifest(self, root: bytes, refresh: bool) -> Blocks:
         if refresh or self._snapshot is None:
@@ -144,7 +200,9 @@ class StagingArea:
         task.result()
 
     def _set_snapshot(self, snapshot: Snapshot, changes: list[FileChange]) -> None:
-        self._snapshot, self._manifest = apply_changes(snapshot, changes), ()
+        previous, self._snapshot, self._manifest = self._snapshot, apply_changes(snapshot, changes), ()
+        if self._snapshot != previous:
+            self._report_change()
 
     def _add_commit(self, request_id: bytes, operation: messages.CommitJobChanges) -> _PendingCommit:
         commit = _PendingCommit(operation.path, self._load(operation.changes, list[FileChange]))
@@ -153,12 +211,15 @@ class StagingArea:
         if self._snapshot is not None:
             self._set_snapshot(self._snapshot, commit.changes)
         self._pending[request_id] = self._commits[request_id] = commit
+        self._report_change()
         if len(self._commits) > MAX_REMEMBERED_COMMITS:
             del self._commits[next(iter(self._commits))]
         return commit
 
     async def deliver(self) -> None:
         """Send the pending changes to the client, as far as it is connected and has room for them."""
+        if self.backup is not None:
+            await self.backup.wait_until_restored()
         async with self._client_lock:
             while self._pending:
                 key, commit = next(iter(self._pending.items()))
@@ -170,6 +231,7 @@ class StagingArea:
                     return
                 if result is None:
                     return
+                self._report_change()
                 commit.rejected |= result.rejected
                 refused = [change for change in commit.changes[: result.processed] if change.path in result.rejected]
                 commit.changes, commit.id = commit.changes[result.processed :], os.urandom(16)
@@ -206,8 +268,11 @@ class StagingArea:
         ]
 
     def _list_used_blocks(self) -> set[str]:
+        return self._list_file_blocks() | set(self._manifest)
+
+    def _list_file_blocks(self) -> set[str]:
         inputs = list_blocks(self._snapshot.entries.values() if self._snapshot else ())
         outputs = list_blocks(
             change.entry for key in self._refused | self._pending for change in self._list_changes(key)
         )
-        return inputs | outputs | set(self._manifest)
+        return inputs | outputs

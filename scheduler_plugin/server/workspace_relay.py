@@ -99,7 +99,7 @@ class WorkspaceRelay:
         self._locks = LockTable()
         self._tasks: set[asyncio.Task[None]] = set()
         self.relayed_bytes = 0
-        self._staging = StagingArea(store, store_limit, self)
+        self.staging = StagingArea(store, store_limit, self)
 
     def accept(self, connection: socket.socket) -> None:
         """Serve a connection whose TLS handshake has not started."""
@@ -144,7 +144,7 @@ class WorkspaceRelay:
             self._connections = {peer, *(other for other in self._connections if not other.closed())}
             await peer.send(b"")
             await self._release(peer)
-            self._start(self._staging.deliver())
+            self._start(self.staging.deliver())
         elif hello.purpose is Purpose.LEAVE:
             await self._remove_server(hello.server)
             await peer.send(msgspec.msgpack.encode(bool(self._servers)))
@@ -168,7 +168,7 @@ class WorkspaceRelay:
         while True:
             request = msgspec.msgpack.decode(await peer.receive(), type=messages.StagingRequest)
             is_obsolete = bool(node) and not await self._wait_for_worker(node)
-            response = Response.from_errno(errno.ESTALE) if is_obsolete else await self._staging.handle(request)
+            response = Response.from_errno(errno.ESTALE) if is_obsolete else await self.staging.handle(request)
             await peer.send(msgspec.msgpack.encode(response))
 
     async def _wait_for_worker(self, node: str) -> bool:

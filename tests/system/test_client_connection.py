@@ -12,7 +12,7 @@ import psutil
 import pytest
 
 import computemesh as mesh
-from computemesh.exceptions import JobNotFoundError, TaskInterruptedError
+from computemesh.exceptions import TaskInterruptedError
 from computemesh.kernel.client.connection import disconnect
 from computemesh.kernel.display.progress import RECONNECTING
 from computemesh.net.resumable import MAX_SILENCE, RESET_GRACE_PERIOD
@@ -163,8 +163,7 @@ def test_errors_name_scheduler_restart(cluster, connection):
             future.result(60)
     with pytest.raises(Exception, match="scheduler was restarted at"):
         plain.result(60)
-    with pytest.raises(JobNotFoundError, match=r"scheduler of cluster \S+ was restarted on"):
-        mesh.job("nightly")
+    assert mesh.job("nightly").result(90) == 1
     assert mesh.submit(abs, -3).result(90) == 3
     client.close()
     with pytest.raises(TaskInterruptedError, match="scheduler was restarted at"):

@@ -342,6 +342,29 @@ def test_job_outlasts_stalled_client(cluster, monkeypatch):
     assert read_tree(cluster.root) == {"first": b"1", "second": b"1"}
 
 
+@pytest.mark.parametrize("interrupted", [messages.GetBlock, messages.CommitJobChanges])
+def test_job_transfer_survives_restart(cluster, monkeypatch, tmp_path, interrupted):
+    def exchange(client, request, is_interrupted):
+        if isinstance(request.operation, interrupted) and cluster.area is old:
+            files, digests = old.export()
+            cluster.area = StagingArea(tmp_path / "new", 3 * LIMIT, cluster)
+            cluster.area.restore(msgspec.msgpack.decode(files, type=staging_area.StagedFiles))
+            for digest in digests:
+                cluster.area.put_block(old.get_block_path(digest).read_bytes())
+            client.failed_connections += 1
+        return cluster.exchange(request, is_interrupted)
+
+    write_tree(cluster.root, {"input": b"1"})
+    cluster.submit_job()
+    old = cluster.area
+    monkeypatch.setattr(WorkspaceClient, "_exchange", exchange)
+    with cluster.run(is_job=True) as copy:
+        write_tree(copy, {"output": (copy / "input").read_bytes() + b"2"})
+    cluster.reconnect()
+    assert cluster.area is not old
+    assert read_tree(cluster.root) == {"input": b"1", "output": b"12"}
+
+
 def test_oversized_commit_is_refused(cluster):
     (digest,) = cluster.store.upload([bytes(BLOCK_SIZE)])
     commit = messages.Commit(os.fsencode(cluster.root), (digest,) * 30_000)

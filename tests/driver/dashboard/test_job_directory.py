@@ -21,7 +21,8 @@ def make_response(*names, **fields):
 
 def make_directory(user, response):
     jobs = SimpleNamespace(list_jobs=AsyncMock(return_value=[BATCH]), get=AsyncMock(return_value=BATCH))
-    return JobDirectory(jobs, FakeClusters(FakeCluster("c", user, named_jobs=response)))
+    storage = SimpleNamespace(has_entries=lambda cluster: True)
+    return JobDirectory(jobs, FakeClusters(FakeCluster("c", user, named_jobs=response)), storage)
 
 
 async def test_user_comes_from_cluster():

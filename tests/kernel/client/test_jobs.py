@@ -52,7 +52,7 @@ def test_named_job_outlives_client(mesh, cluster):
     assert "<table>" in computemesh.jobs()._repr_html_()
     assert "4 finished" in repr(detached)
     detached.forget()
-    with pytest.raises(JobNotFoundError, match=r"no job 'overnight'.*ttl"):
+    with pytest.raises(JobNotFoundError, match="no job 'overnight'"):
         computemesh.job("overnight")
     wait_for(lambda: not any("slow" in str(key) for keys in mesh.client.has_what().values() for key in keys))
 

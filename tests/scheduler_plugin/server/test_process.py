@@ -9,12 +9,18 @@ import socket
 import sys
 import time
 
+import dask
 import pytest
 from distributed import Client, Worker
 from distributed.comm import CommClosedError, connect
 from tornado.netutil import add_accept_handler, bind_unix_socket
 
+from computemesh.driver.clusters.storage import ClusterStorage
+from computemesh.driver.state.storage import Storage
+from computemesh.driver.state.store import StateStore
+from computemesh.exceptions import RequestRejectedError
 from computemesh.protocol.channel import AsyncChannel, PeerError
+from computemesh.protocol.cluster_storage import StorageRequest
 from computemesh.protocol.scheduler import (
     ConfigureScheduler,
     DemandReport,
@@ -70,7 +76,8 @@ class FakeRouter:
 class FakeDriver:
     """The driver's end of the scheduler connection."""
 
-    def __init__(self):
+    def __init__(self, storage):
+        self.storage = storage
         self.messages = []
         self.received = asyncio.Event()
         self.writer = None
@@ -86,6 +93,8 @@ class FakeDriver:
         self.writer.transport.abort()
 
     def record(self, message):
+        if isinstance(message, StorageRequest):
+            self.storage.handle("c-test", "ann", message, self.send)
         self.messages.append(message)
         self.received.set()
 
@@ -117,7 +126,9 @@ async def start_scheduler(tmp_path, stderr):
 
 @contextlib.asynccontextmanager
 async def running_scheduler(tmp_path):
-    driver, router = FakeDriver(), FakeRouter(tmp_path)
+    store = StateStore(tmp_path / "state.sqlite")
+    store.start_term()
+    driver, router = FakeDriver(ClusterStorage(Storage(tmp_path), store, {"c-test"})), FakeRouter(tmp_path)
     process = await start_scheduler(tmp_path, asyncio.subprocess.DEVNULL)
     await driver.connect(tmp_path / "link")
     try:
@@ -132,6 +143,7 @@ async def running_scheduler(tmp_path):
         await driver.read_task
         router.stop()
         router.listener.close()
+        store.close()
 
 
 async def test_serves_requests_until_orphaned(tmp_path):
@@ -187,11 +199,28 @@ async def test_new_driver_adopts_scheduler(tmp_path):
         second = await driver.wait_for(SchedulerStarted)
         assert (second.started_at, second.orphaned) == (first.started_at, True)
         assert (await driver.wait_for(WorkerUpdate)).node == "desk", "workers are reported again"
-        assert await driver.wait_for(DemandReport) == DemandReport()
+        assert await driver.wait_for(DemandReport, lambda report: not report.retained) == DemandReport()
         assert (await driver.request("tasks"))["states"] == {}
         assert "Waiting 0.5 s for a new driver" in (await driver.wait_for(SchedulerLog)).text
         await desk.close()
         assert await driver.wait_for(SchedulerLog, lambda line: "distributed.scheduler: Remove worker" in line.text)
+
+
+async def test_next_scheduler_resumes_datasets(tmp_path):
+    async with running_scheduler(tmp_path) as (router, _, _), router.client() as client:
+        first = client.submit(abs, -1)
+        await client.publish_dataset(kept=client.submit(pow, first, 2, key="power", priority=3), released=first)
+        await client.unpublish_dataset("released")
+        with dask.config.set({"computemesh.clusters.storage-limit": "500 kB"}):
+            large = client.submit(len, os.urandom(600_000))
+            with pytest.raises(RequestRejectedError, match="storage-limit"):
+                await client.publish_dataset(kept=large, other=first, override=True)
+        assert list(await client.list_datasets()) == ["kept"]
+    async with running_scheduler(tmp_path) as (router, _, _), router.worker(), router.client() as client:
+        assert list(await client.list_datasets()) == ["kept"]
+        future = await client.get_dataset("kept")
+        assert (future.key, await future) == ("power", 1)
+        assert await client.run_on_scheduler(lambda dask_scheduler: dask_scheduler.tasks["power"].priority[0]) == -3
 
 
 async def test_revocation_then_shutdown(tmp_path):

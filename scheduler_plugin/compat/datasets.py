@@ -1,0 +1,66 @@
+"""Reads the graph of a dataset from a scheduler's tasks, and marks the tasks that cannot be resumed."""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict
+from collections.abc import Collection, Iterable
+from typing import Any, NamedTuple
+
+from dask._task_spec import GraphNode, Task
+from dask.typing import Key
+from distributed.protocol import pickle
+from distributed.scheduler import Scheduler
+
+from computemesh.exceptions import SchedulerRestartedError
+from computemesh.protocol.dask_extensions import HAS_CHECKPOINT_ANNOTATION, HAS_SNAPSHOT_ANNOTATION
+from computemesh.protocol.failover import raise_lost
+
+_RUNTIME_ANNOTATIONS = {HAS_CHECKPOINT_ANNOTATION, HAS_SNAPSHOT_ANNOTATION, "span"}
+"""These refer to the state of one scheduler."""
+
+
+class StoredGraph(NamedTuple):
+    """Tasks, their annotations by name and key, and their order of execution."""
+
+    tasks: dict[Key, GraphNode]
+    annotations: dict[str, dict[Key, Any]]
+    order: dict[Key, int]
+
+
+def extract_graph(scheduler: Scheduler, keys: Iterable[Key]) -> StoredGraph:
+    """Return the tasks of `keys` and their transitive dependencies. Scattered data and actors have no task."""
+    tasks: dict[Key, GraphNode] = {}
+    annotations: defaultdict[str, dict[Key, Any]] = defaultdict(dict)
+    pending = [ts for ts in map(scheduler.tasks.get, keys) if ts is not None]
+    while pending:
+        ts = pending.pop()
+        if ts.key not in tasks and ts.run_spec is not None and not ts.actor:
+            tasks[ts.key] = ts.run_spec
+            pending += ts.dependencies
+            for name in (ts.annotations or {}).keys() - _RUNTIME_ANNOTATIONS:
+                annotations[name][ts.key] = (ts.annotations or {})[name]
+            if ts.priority and ts.priority[0]:
+                annotations["priority"][ts.key] = -ts.priority[0]
+    order = sorted(tasks, key=lambda key: scheduler.tasks[key].priority or ())
+    return StoredGraph(tasks, dict(annotations), {key: rank for rank, key in enumerate(order)})
+
+
+def hold_or_fail(scheduler: Scheduler, keys: Collection[Key], client: str, message: str) -> list[Key]:
+    """Make `client` want `keys`. Those without a task fail with `SchedulerRestartedError`, and are returned."""
+    missing = [key for key in dict.fromkeys(keys) if key not in scheduler.tasks]
+    exception = pickle.dumps(SchedulerRestartedError(message))
+    for key in missing:
+        ts = scheduler.new_task(key, Task(key, raise_lost, message), "released")  # `Future.retry` runs this task.
+        ts.exception, ts.exception_text, ts.exception_blame, ts.priority = exception, message, ts, (0, 0, 0)
+    scheduler.client_desires_keys(keys, client)
+    scheduler.transitions(dict.fromkeys(missing, "erred"), f"mesh-resume-{time.time()}")
+    return missing
+
+
+def clear_failures(scheduler: Scheduler, keys: Iterable[Key]) -> list[Key]:
+    """Let a graph define the keys that `hold_or_fail` has failed. Return those that must then be retried."""
+    failed = [ts for ts in map(scheduler.tasks.get, keys) if ts is not None and ts.state == "erred"]
+    for ts in failed:
+        ts.run_spec = ts.priority = None
+    return [ts.key for ts in failed]
