@@ -8,6 +8,7 @@ from dataclasses import dataclass
 import sqlalchemy as sa
 
 from computemesh.driver.state.schema import job_logs, job_tasks
+from computemesh.driver.state.store import STREAMED
 from computemesh.models.batch import TaskState
 
 PAGE_LENGTH = 25
@@ -66,7 +67,7 @@ def read_log_tail(connection: sa.Connection, job: str, index: int) -> str:
     """Return the last `MAX_TEXT_LENGTH` characters of a task's log, after an ellipsis if there are more."""
     query = sa.select(job_logs.c.text).where(job_logs.c.job == job, job_logs.c.position == index)
     text = ""
-    with closing(connection.execute(query.order_by(job_logs.c.sequence.desc()))) as rows:
+    with closing(connection.execute(query.order_by(job_logs.c.sequence.desc()), execution_options=STREAMED)) as rows:
         for row in rows:
             if len(text := str(row.text) + text) > MAX_TEXT_LENGTH:
                 return "…" + text[-MAX_TEXT_LENGTH:]

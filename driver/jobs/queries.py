@@ -9,6 +9,7 @@ import msgspec
 import sqlalchemy as sa
 
 from computemesh.driver.state.schema import job_files, job_logs, job_tasks, jobs
+from computemesh.driver.state.store import STREAMED
 from computemesh.models.batch import JOB_ID, JobFile, JobInfo, JobSpec, LogEntry, TaskCounts, TaskInfo, TaskState
 
 PAGE_SIZE = 4 * 10**6
@@ -67,7 +68,9 @@ def list_tasks(connection: sa.Connection, job: str, start: int, count: int, stat
         # An expression keeps the database from using the index on the state, which would sort all matches per page.
         query = query.where(job_tasks.c.state + "" == state)
     tasks, size = [], 0
-    with closing(connection.execute(query.order_by(job_tasks.c.position).limit(count))) as rows:
+    with closing(
+        connection.execute(query.order_by(job_tasks.c.position).limit(count), execution_options=STREAMED)
+    ) as rows:
         for row in rows:
             texts: tuple[str, str, str] = (row.payload, row.result, row.error)
             state, outputs = TaskState(row.state), decode_files(row.outputs)
@@ -84,8 +87,9 @@ def list_logs(connection: sa.Connection, job: str, after: int, count: int, task:
     columns = job_logs.c
     query = sa.select(columns.sequence, columns.position, columns.node, columns.text)
     query = query.where(columns.job == job, columns.sequence > after).order_by(columns.sequence).limit(count)
+    query = query if task is None else query.where(columns.position == task)
     entries, size = [], 0
-    with closing(connection.execute(query if task is None else query.where(columns.position == task))) as rows:
+    with closing(connection.execute(query, execution_options=STREAMED)) as rows:
         for row in rows:
             entries.append(LogEntry(*row))
             if (size := size + len(row.text)) > PAGE_SIZE:

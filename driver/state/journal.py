@@ -22,7 +22,7 @@ from computemesh.driver.state.errors import (
 )
 from computemesh.driver.state.event_kinds import AUDIT_ONLY_KINDS, KNOWN_KINDS, REPORTED_KINDS, STATE_CHANGES
 from computemesh.driver.state.model import ClusterState, JournalRecord
-from computemesh.driver.state.store import StateStore, get_cause
+from computemesh.driver.state.store import STREAMED, StateStore, get_cause
 from computemesh.exceptions import DriverError
 from computemesh.security.credentials import write_private
 
@@ -181,7 +181,7 @@ class Journal:
             query = query.where(columns.sequence > selection.after)
         if selection.before:
             query = query.where(columns.sequence < selection.before)
-        with self.store.read() as connection, connection.execute(query) as result:
+        with self.store.read() as connection, connection.execute(query, execution_options=STREAMED) as result:
             records, size = [], 0
             for row in result.mappings():
                 records.append(_decode(row))

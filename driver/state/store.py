@@ -40,6 +40,8 @@ DELETE_BATCH_SIZE = 1000
 """Rows per transaction of `StateStore.delete`."""
 PROBE_INTERVAL = 0.25
 """Seconds between the checks of an unavailable database."""
+STREAMED = {"yield_per": 16}
+"""Execution options for a query whose caller may stop early. psycopg would otherwise load all rows."""
 _WARNING_INTERVAL = 60.0
 _TERM_ATTEMPTS = 4
 _UNVERSIONED_SCHEMA = 1

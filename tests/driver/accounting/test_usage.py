@@ -35,8 +35,8 @@ def open_usage(file) -> UsageStore:
 
 
 @pytest.fixture
-def store(tmp_path):
-    store = open_usage(tmp_path / "store.sqlite")
+def store(location):
+    store = open_usage(location)
     yield store
     store._store.close()
 

@@ -72,8 +72,8 @@ def make_overview(jobs, summaries, plans):
 
 
 @pytest.fixture
-def queue(tmp_path):
-    queue = open_queue(tmp_path / "state.db")
+def queue(location):
+    queue = open_queue(location)
     yield queue
     queue.store.close()
 

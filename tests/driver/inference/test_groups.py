@@ -28,8 +28,8 @@ PLAN = Plan("plan-1", "big", "ada", 0.0, PlanState.PLANNED, PlanRequest("big"), 
 
 
 @pytest.fixture
-def queue(tmp_path):
-    queue = open_queue(tmp_path / "state")
+def queue(location):
+    queue = open_queue(location)
     with queue.transaction() as transaction:
         ledger.set_settings(transaction.connection, CreditSettings(True, price=3, payout=2))
         ledger.grant(transaction.connection, "ada", 10)

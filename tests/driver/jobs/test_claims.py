@@ -18,8 +18,8 @@ from tests.driver.jobs.helpers import make_report, open_queue, submit
 
 
 @pytest.fixture
-def queue(tmp_path):
-    queue = open_queue(tmp_path / "state")
+def queue(location):
+    queue = open_queue(location)
     yield queue
     queue.store.close()
 
@@ -121,8 +121,8 @@ def test_makespan_near_lower_bound(queue, seed, monkeypatch):
     assert now <= 1.1 * max(sum(costs) / 15, max(costs) / 8)
 
 
-def test_record_limit(tmp_path):
-    queue = open_queue(tmp_path / "state", size_limit=5000)
+def test_record_limit(location):
+    queue = open_queue(location, size_limit=5000)
     with pytest.raises(RequestRejectedError, match="mesh jobs remove"):
         submit(queue, "ada", [1] * 100)
     job = submit(queue, "ada", [1], retries=0)
@@ -168,8 +168,8 @@ def test_unsatisfiable_reasons():
     assert "desk is not in pool 'night', rack only accepts tasks from user bob, old does not support shell" in message
 
 
-def test_errors_are_shortened_without_room(tmp_path):
-    queue = open_queue(tmp_path / "small", size_limit=6000)
+def test_errors_are_shortened_without_room(location):
+    queue = open_queue(location, size_limit=6000)
     job = submit(queue, "ada", [1, 1], retries=0)
     with queue.transaction() as transaction:
         while task := transaction.claim(job, "desk"):

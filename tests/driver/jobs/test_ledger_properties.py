@@ -2,12 +2,9 @@
 
 import contextlib
 import itertools
-import shutil
-import tempfile
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
-from pathlib import Path
 
 import pytest
 import sqlalchemy as sa
@@ -53,10 +50,10 @@ class Task:
 
 
 class QueueMachine(RuleBasedStateMachine):
-    def __init__(self):
+    def __init__(self, location):
         super().__init__()
-        self.directory = Path(tempfile.mkdtemp())
-        self.queue = open_queue(self.directory / "state")
+        self.location = location
+        self.queue = open_queue(location)
         self.tasks: dict[tuple[str, int], Task] = {}
         self.keys: dict[tuple[str, str], str] = {}
         self.leases: list[tuple[str, str]] = []
@@ -67,7 +64,6 @@ class QueueMachine(RuleBasedStateMachine):
 
     def teardown(self):
         self.queue.store.close()
-        shutil.rmtree(self.directory)
 
     @property
     def prices(self):
@@ -112,7 +108,7 @@ class QueueMachine(RuleBasedStateMachine):
     @rule()
     def restart(self):
         self.queue.store.close()
-        self.queue = open_queue(self.directory / "state")
+        self.queue = open_queue(self.location)
 
     @rule(new=st.sampled_from([CreditSettings(True), CreditSettings(), CreditSettings(True, 7, 7)]))
     def configure(self, new):
@@ -267,17 +263,17 @@ def expect(success):
 
 
 @pytest.mark.parametrize("examples", [5, pytest.param(100, marks=pytest.mark.e2e)])
-def test_ledger_balances(examples):
+def test_ledger_balances(create_location, examples):
     options = settings(
         max_examples=examples, stateful_step_count=50, deadline=None, suppress_health_check=list(HealthCheck)
     )
-    run_state_machine_as_test(QueueMachine, settings=options)
+    run_state_machine_as_test(lambda: QueueMachine(create_location()), settings=options)
 
 
 @pytest.mark.parametrize("outcome", Outcome)
-def test_outcome_of_last_attempt(outcome):
+def test_outcome_of_last_attempt(location, outcome):
     """Few random sequences reach each of these cases."""
-    machine = QueueMachine()
+    machine = QueueMachine(location)
     try:
         machine.configure(CreditSettings(True))
         machine.grant("ada", 10)

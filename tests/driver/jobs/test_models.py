@@ -47,8 +47,8 @@ GB = 10**9
 
 
 @pytest.fixture
-def queue(tmp_path):
-    queue = open_queue(tmp_path / "state")
+def queue(location):
+    queue = open_queue(location)
     with queue.transaction() as transaction:
         ledger.set_settings(transaction.connection, CreditSettings(enabled=True, price=3, payout=2))
         for user in ("ada", "bob"):

@@ -14,8 +14,8 @@ from tests.driver.jobs.helpers import make_report, open_queue, submit
 
 
 @pytest.fixture
-def queue(tmp_path):
-    queue = open_queue(tmp_path / "state")
+def queue(location):
+    queue = open_queue(location)
     yield queue
     queue.store.close()
 

@@ -7,8 +7,8 @@ from computemesh.driver.state.store import StateStore
 
 def start_journal(file, max_records=MAX_RECORDS):
     journal = Journal(StateStore(file), max_records)
-    journal.replay(ClusterState())
     journal.store.start_term()
+    journal.replay(ClusterState())
     return journal
 
 

@@ -70,8 +70,8 @@ def test_replay_restores_state(tmp_path_factory, history, snapshot_index):
 
 
 @pytest.fixture
-def journal(tmp_path):
-    with closing(start_journal(tmp_path / "j.sqlite", max_records=100)) as journal:
+def journal(location):
+    with closing(start_journal(location, max_records=100)) as journal:
         yield journal
 
 
@@ -162,3 +162,9 @@ def test_scheduler_cannot_lower_reliability():
     state.apply(JournalRecord(1, 0.0, "node-enrolled", "", "a"))
     state.apply(JournalRecord(2, 1.0, "quorum-mismatch", "", "a", {"key": "x"}))
     assert state.nodes["a"].reliability.failures == 0.0
+
+
+def test_nul_does_not_damage_journal(journal):
+    append(journal, "node-event", "a\0", {"text": "\0"}, actor="b\0")
+    journal.replay(ClusterState())
+    assert [(record.node, record.data) for record in read_all(journal)] == [("a\ufffd", {"text": "\0"})]

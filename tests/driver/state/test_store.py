@@ -55,8 +55,8 @@ def with_checksum(*values):
 
 
 @pytest.fixture
-def store(tmp_path):
-    with closing(StateStore(tmp_path / "store.sqlite")) as store:
+def store(location):
+    with closing(StateStore(location)) as store:
         store.start_term()
         yield store
 
@@ -68,18 +68,62 @@ def write_users(store, hours):
 
 def read_hours(store):
     with store.read() as connection:
-        return list(connection.scalars(sa.select(schema.user_usage.c.hour)))
+        return list(connection.scalars(sa.select(schema.user_usage.c.hour).order_by("hour")))
 
 
-def test_only_newest_term_writes(store):
-    with closing(StateStore(store.path)) as successor:
+def test_only_newest_term_writes(store, location):
+    with closing(StateStore(location)) as successor:
         with pytest.raises(NotLeaderError, match="no term"):
             write_users(successor, [1])
         assert successor.start_term() == 2
         with pytest.raises(NotLeaderError, match="taken over"):
             write_users(store, [2])
+        assert store.term is None
         write_users(successor, [3])
     assert read_hours(store) == [3]
+
+
+def test_term_must_be_expected(location):
+    with closing(StateStore(location)) as first, closing(StateStore(location)) as second:
+        assert (first.read_term(), first.is_compatible(), first.start_term(0)) == (0, True, 1)
+        with pytest.raises(NotLeaderError, match="its term is 1, not 0"):
+            second.start_term(0)
+        write_users(first, [1])
+        assert second.start_term(second.read_term()) == 2
+
+
+def test_lost_transaction_ends_term(store):
+    """A replica that lacks the last commit has replaced the primary."""
+    with store.write() as connection:
+        earlier = connection.scalar(sa.select(schema.leader.c.last_write))
+    with store.write() as connection:
+        connection.execute(sa.update(schema.leader).values(last_write=earlier))
+    with pytest.raises(NotLeaderError, match="earlier state"):
+        write_users(store, [1])
+    assert store.term is None
+
+
+def test_read_is_snapshot(store):
+    query = sa.select(sa.func.count()).select_from(schema.user_usage)
+    with store.read() as connection:
+        assert connection.scalar(query) == 0
+        write_users(store, [1])
+        assert connection.scalar(query) == 0
+
+
+def test_values_are_portable(store):
+    names, table = ["B", "_", "a", "a\0", "b", "é"], schema.last_samples
+    with store.write() as connection:
+        upsert(connection, table, [{"node": name, "incarnation": 2**63 - 1, "sequence": 2**40} for name in names])
+        upsert(connection, schema.user_usage, [{"hour": 0, "name": "a", "cores_used": 0.1 + 0.2}])
+    with store.read() as connection:
+        assert list(connection.scalars(sa.select(table.c.node).order_by(table.c.node))) == [
+            name.replace("\0", "\ufffd") for name in names
+        ]
+        assert connection.scalar(sa.select(table.c.incarnation).where(table.c.node == "a\0")) == 2**63 - 1
+        assert repr(connection.scalar(sa.select(sa.func.sum(table.c.sequence)))) == repr(6 * 2**40)
+        assert connection.scalar(sa.select(schema.user_usage.c.cores_used)) == 0.1 + 0.2
+        assert not connection.execute(sa.select(schema.job_tasks).where(schema.job_tasks.c.position >= 2**62)).all()
 
 
 def test_read_does_not_wait_for_write(store):
