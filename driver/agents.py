@@ -23,9 +23,11 @@ from computemesh.driver.nodes.policy import AdminPolicy
 from computemesh.driver.nodes.processes import ProcessService
 from computemesh.driver.nodes.registry import AgentConnection, ConnectedAgents
 from computemesh.driver.nodes.service import NodeService
+from computemesh.driver.state.errors import StoreUnavailableError
 from computemesh.driver.state.event_kinds import resolve_node_kind
 from computemesh.driver.state.event_log import EventLog
 from computemesh.exceptions import RequestRejectedError
+from computemesh.models.node import NodeInfo
 from computemesh.net.api_client import Versions
 from computemesh.placement.filters import unschedulable_reasons
 from computemesh.protocol.agent import (
@@ -69,6 +71,8 @@ class AgentService:
     models: CatalogService
     survey: NodeSurvey
     _event_limiter: RateLimiter = field(default_factory=lambda: RateLimiter(MAX_EVENTS_PER_MINUTE), init=False)
+    _inventories: dict[str, tuple[NodeInfo, str]] = field(default_factory=dict, init=False)
+    """By node, the inventory that is not in the journal yet, and the text for its record."""
 
     def connect(self, name: str, hello: Hello, connection: AgentConnection) -> None:
         """Admit an agent.
@@ -90,8 +94,8 @@ class AgentService:
         runtime = self.nodes.registry.runtime(name)
         if runtime.connected and hello.incarnation < runtime.incarnation:
             raise RequestRejectedError(f"A newer agent of {name} is connected. Stop one of the two agents.", 409)
-        if enrolled.info != info:
-            self.events.record("node-info-updated", f"{name} updated its inventory", name, info=to_builtins(info))
+        self._inventories[name] = info, f"{name} updated its inventory"
+        self.save_inventories()
         self.connections.add(name, connection)
         self.usage.reset_sequence(name)
         self.nodes.mark_connected(name, hello.incarnation, connection.address)
@@ -99,6 +103,19 @@ class AgentService:
         self.libraries.handle_connect(name)
         self.models.handle_connect(name)
         self.dispatcher.handle_connection_change(name)
+
+    def save_inventories(self) -> None:
+        """Record the changed inventories. Call this periodically, because agents also connect during an outage."""
+        while self._inventories:
+            name, (info, text) = self._inventories.popitem()
+            if (enrolled := self.events.state.nodes.get(name)) is None or enrolled.info == info:
+                continue
+            try:
+                self.events.record("node-info-updated", text, name, info=to_builtins(info), actor=name)
+            except StoreUnavailableError:
+                self._inventories[name] = info, text
+                return
+            self.nodes.dirty = True
 
     def flush_pending(self, name: str) -> None:
         """Send the migration commands that were queued while an agent was disconnected."""
@@ -202,8 +219,8 @@ class AgentService:
     def _disable_wake_on_lan(self, name: str) -> None:
         info = self.nodes.get_enrolled(name).info
         if info is not None and info.wake_on_lan is not None:
-            info = replace(info, wake_on_lan=None)
-            self.events.record("node-info-updated", f"{name} disabled Wake-on-LAN", name, info=to_builtins(info))
+            self._inventories[name] = replace(info, wake_on_lan=None), f"{name} disabled Wake-on-LAN"
+            self.save_inventories()
 
 
 def _check_counter(value: int) -> None:

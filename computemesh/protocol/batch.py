@@ -48,6 +48,8 @@ class TaskOutput(Message, frozen=True, kw_only=True, tag="task-output"):
 
     lease: str
     log: bytes
+    offset: int | None = None
+    """The bytes of this attempt's output before `log`. None appends `log` to the output that has arrived."""
 
 
 class TaskText(Message, frozen=True, kw_only=True, tag="task-text"):
@@ -71,6 +73,8 @@ class TaskFinished(Message, frozen=True, kw_only=True, tag="task-finished"):
     """The output since the last `TaskOutput`."""
     seconds: float = 0.0
     outputs: tuple[JobFile, ...] = ()
+    offset: int | None = None
+    """See `TaskOutput`."""
 
 
 class StartTask(Message, frozen=True, kw_only=True, tag="start-task"):
@@ -97,5 +101,15 @@ class EndLeases(Message, frozen=True, kw_only=True, tag="end-leases"):
     leases: tuple[str, ...]
 
 
+class ResendOutput(Message, frozen=True, kw_only=True, tag="resend-output"):
+    """The driver has ignored a message, because it has only the first `offset` bytes of the attempt's output.
+
+    The agent sends the rest, in its `TaskFinished` if the attempt has ended.
+    """
+
+    lease: str
+    offset: int
+
+
 BatchReport = ClaimTasks | TaskOutput | TaskText | TaskFinished
-BatchCommand = StartTask | EndLeases
+BatchCommand = StartTask | EndLeases | ResendOutput

@@ -84,10 +84,10 @@ class SchedulerSandbox(Sandbox):
         )
 
     def environment(self, parent: Mapping[str, str]) -> dict[str, str]:
-        """Return the variables of `parent` that the scheduler may see."""
+        """Return the variables of `parent` that the scheduler may see. Those of libpq configure the state store."""
         import dask.config
 
-        variables = super().environment(parent)
+        variables = {name: value for name, value in super().environment(parent).items() if not name.startswith("PG")}
         if self.layer is Layer.OFF:
             return {**variables, "TMPDIR": str(self.work)}
         allowed = tuple(f"DASK_{section.upper()}_" for section in _CONFIG_SECTIONS)

@@ -249,6 +249,8 @@ class EtcdServer(_Server):
         Further members of the cluster. This server starts and closes them, so they need no ``with`` block.
     authentication : bool
         Whether to enable authentication.
+    options : sequence of str
+        Further arguments of ``etcd``. They override the defaults.
 
     Examples
     --------
@@ -262,12 +264,13 @@ class EtcdServer(_Server):
         prefix: Sequence[str] = (),
         peers: Sequence[EtcdServer] = (),
         authentication: bool = True,
+        options: Sequence[str] = (),
     ) -> None:
         if shutil.which("etcd") is None:
             raise FileNotFoundError("etcd is not installed. Run `make test-ha`.")
         super().__init__(host, prefix, None)
         self._peer_url = f"http://{host}:{self._cleanup.enter_context(reserved_port())}"
-        self._authentication = authentication
+        self._authentication, self.options = authentication, list(options)
         self.members = [self, *peers]
         for peer in peers:
             peer.members, peer.password = self.members, self.password
@@ -315,6 +318,7 @@ class EtcdServer(_Server):
             *("etcd", f"--name=m{self.port}", f"--data-dir={self.directory / 'data'}", "--bcrypt-cost=4"),
             *(f"--listen-client-urls={url}", f"--advertise-client-urls={url}", f"--initial-cluster={cluster}"),
             *(f"--listen-peer-urls={self._peer_url}", f"--initial-advertise-peer-urls={self._peer_url}"),
+            *self.options,
         ]
 
     def _is_ready(self) -> bool:

@@ -244,8 +244,9 @@ class AllocationService:
             }
             self._batch.apply(assignment, offered, room)
         nodes = self._get_nodes()
-        with self._events.transaction():
-            self._release_allocations({node.name: node for node in nodes})
+        if self._events.writable:
+            with self._events.transaction():
+                self._release_allocations({node.name: node for node in nodes})
         self._sync_agents()
         self._sync_schedulers(nodes)
 
@@ -274,6 +275,8 @@ class AllocationService:
             node: failure for node, failure in cluster.failed_nodes.items() if now - failure.time < BUILD_RETRY_DELAY
         }
         blocked = cluster.get_blocked_nodes()
+        # The next leader would not know an allocation that cannot be recorded.
+        withheld = () if self._events.writable else offered - cluster.allocations.keys()
         # Workers start together with a new scheduler, before its first client can connect.
         expects_work = report.clients or report.demand or now - cluster.requested_at < self._worker_idle_timeout
         return ClusterClaim(
@@ -288,7 +291,7 @@ class AllocationService:
                 if node in offered and node not in blocked
             },
             busy=report.busy,
-            excluded=frozenset((*cluster.failed_nodes, *blocked)),
+            excluded=frozenset((*cluster.failed_nodes, *blocked, *withheld)),
             usage=cluster.usage,
             running=frozenset(node for node in cluster.allocations if cluster.get_status(node).worker),
             data_nodes=frozenset(report.data_nodes),
@@ -310,7 +313,9 @@ class AllocationService:
             if (offer.users is None or cluster.user in offer.users) and not self._is_outside_pools(cluster, offer.name)
         ]
         blocked = cluster.get_blocked_nodes()
-        reason = assignment.waiting.get(cluster.id, "")
+        reason, frozen = assignment.waiting.get(cluster.id, ""), not self._events.writable
+        if reason and frozen:
+            reason = "The cluster gets no further workers while the driver's database is unavailable."
         if max_slots is not None:
             limited = self._limit_growth(cluster, granted, max_slots, offered)
             if limited != granted:
@@ -318,7 +323,9 @@ class AllocationService:
                 granted, reason = limited, f"Your running tasks occupy your quota of {format_count(max_slots, 'slot')}."
         for node in (offer.name for offer in usable):
             allocation = cluster.allocations.get(node)
-            if allocation is not None and node in blocked:
+            if allocation is None and frozen:
+                continue
+            if allocation is not None and (node in blocked or (frozen and node not in granted)):
                 allocation.slots = 0
             elif node in granted and node not in cluster.failed_nodes and node in self._events.state.nodes:
                 allocation = allocation or self._start_allocation(cluster, node)

@@ -14,6 +14,7 @@ from tornado import websocket
 from computemesh.driver.agents import AgentService
 from computemesh.driver.api.base import ApiHandler, get_session_peer
 from computemesh.driver.leadership.membership import DriverService
+from computemesh.driver.state.errors import StoreUnavailableError
 from computemesh.driver.state.event_log import EventLog
 from computemesh.driver.state.model import JournalRecord
 from computemesh.exceptions import ComputeMeshError, RequestRejectedError
@@ -126,6 +127,9 @@ class AgentSocket(AuthenticatedSocket):
             if self._incarnation is None:
                 self._check_protocol(message)
             self._dispatch(decode_known(message, AgentToDriver))
+        except StoreUnavailableError as error:
+            logger.debug("Closing the connection to the agent of %s: %s", self.peer.name, error)
+            self.close(1013, "the database is unavailable")  # 1013: try again later
         except ComputeMeshError as error:
             logger.warning("Rejected the agent of %s: %s", self.peer.name, error)
             self.reject(str(error))

@@ -20,7 +20,7 @@ from computemesh.driver.state import schema
 from computemesh.driver.state.caller import get_caller
 from computemesh.driver.state.event_log import EventLog
 from computemesh.driver.state.model import ClusterState
-from computemesh.driver.state.store import StateStore, upsert
+from computemesh.driver.state.store import StateStore, insert_missing, upsert
 from computemesh.exceptions import AuthenticationError, RequestRejectedError
 from computemesh.models.authority import AuthorityInfo, AuthorityStatus, PendingMember
 from computemesh.security.certificates import CLOCK_SKEW_MARGIN, Role, fingerprint
@@ -111,6 +111,7 @@ class RotationService:
         encrypted = self._secret.encrypt(ring.keys + ring.bundle, PURPOSE)
         with self._store.write() as connection:
             upsert(connection, schema.authority, [{"id": 1, "version": ring.version, "ring": encrypted}])
+            insert_missing(connection, schema.authorities, [{"pin": fingerprint(ring.pairs[0][1])}])
 
     def _record(self, ring: KeyRing) -> None:
         actor, pin = get_caller().name or "The driver", fingerprint(ring.pairs[0][1])

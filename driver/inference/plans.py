@@ -21,6 +21,7 @@ from computemesh.driver.jobs.dispatcher import get_payee
 from computemesh.driver.jobs.queue import Transaction
 from computemesh.driver.jobs.service import JobService
 from computemesh.driver.nodes.service import NodeService
+from computemesh.driver.state.errors import StoreUnavailableError
 from computemesh.driver.state.event_log import EventLog
 from computemesh.exceptions import ComputeMeshError, RequestRejectedError
 from computemesh.models.batch import JobSpec
@@ -171,6 +172,8 @@ class PlanService:
                 await self._end(plan, PlanState.WAITING, reason)
             elif plan.state is PlanState.STARTING:
                 await self._check_start(plan)
+        except StoreUnavailableError as error:
+            logger.debug("Cannot update the plan %s: %s", plan.id, error)
         except Exception:
             logger.exception("Cannot update the plan %s", plan.id)
             await asyncio.sleep(RETRY_DELAY)

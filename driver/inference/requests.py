@@ -17,10 +17,12 @@ import sqlalchemy as sa
 from computemesh import config
 from computemesh.driver.catalog.catalog import Catalog
 from computemesh.driver.jobs import queries
+from computemesh.driver.jobs.dispatcher import CHECK_INTERVAL
 from computemesh.driver.jobs.queue import Transaction
 from computemesh.driver.jobs.service import JobService
 from computemesh.driver.jobs.streams import AnswerStream
 from computemesh.driver.nodes.service import NodeService
+from computemesh.driver.state.errors import StoreUnavailableError
 from computemesh.exceptions import RequestRejectedError
 from computemesh.models.batch import ExecutorKind, JobRequest, JobSpec, TaskSpec, TaskState, validate_request
 from computemesh.models.inference import REQUEST_KIND, Answer, ModelRequest, normalize_name
@@ -133,10 +135,15 @@ class InferenceService:
             return
         job = submission.result()
         self._dispatcher.streams.pop(job, None)
-        try:
-            await self._dispatcher.update(partial(_discard, job=job))
-        except Exception:
-            logger.exception("Cannot delete the request %s", job)
+        while self._dispatcher.queue.store.term is not None:  # The next term starts with `discard_stale`.
+            try:
+                await self._dispatcher.update(partial(_discard, job=job))
+            except StoreUnavailableError:
+                await asyncio.sleep(CHECK_INTERVAL)
+                continue
+            except Exception:
+                logger.exception("Cannot delete the request %s", job)
+            return
 
 
 def _discard(transaction: Transaction, job: str) -> None:

@@ -25,6 +25,7 @@ from computemesh.driver.jobs.queue import JobQueue, QueueState, Transaction
 from computemesh.driver.jobs.shares import JobShares
 from computemesh.driver.jobs.streams import DIVERGED, AnswerStream
 from computemesh.driver.nodes.service import NodeService
+from computemesh.driver.state.errors import StoreUnavailableError
 from computemesh.driver.state.event_log import EventLog
 from computemesh.exceptions import InvalidJobError
 from computemesh.models import batch
@@ -37,6 +38,7 @@ from computemesh.protocol.batch import (
     ClaimTasks,
     EndLeases,
     Outcome,
+    ResendOutput,
     StartTask,
     TaskFinished,
     TaskOutput,
@@ -60,6 +62,18 @@ class _Inbox:
 
     logs: defaultdict[str, bytearray] = field(default_factory=lambda: defaultdict(bytearray))
     reports: dict[str, TaskFinished] = field(default_factory=dict)
+    log_offsets: dict[str, int] = field(default_factory=dict)
+    """The size of each attempt's output up to the end of `logs`."""
+
+    def merge(self, newer: _Inbox) -> _Inbox:
+        """Add the changes that arrived during a failed transaction, and return this object."""
+        for lease, log in newer.logs.items():
+            self.logs[lease] += log
+        self.log_offsets |= newer.log_offsets
+        for lease, report in newer.reports.items():
+            if self.reports.setdefault(lease, report).outcome is Outcome.INTERRUPTED:
+                self.reports[lease] = report
+        return self
 
 
 class Dispatcher:
@@ -91,7 +105,8 @@ class Dispatcher:
         self._lease_timeout = config.get_seconds("jobs.lease-timeout")
         self._offers: dict[str, Mapping[str, int]] = {}
         self._inbox = _Inbox()
-        self._log_sizes: Counter[str] = Counter()
+        self._log_sizes = Counter({lease.id: lease.log_offset for lease in queue.state.leases.values()})
+        """The bytes of output that have arrived, by lease."""
         self._leases = queue.state.leases
         """The leases as of the last commit, to detect the new and the ended ones."""
         # After a restart of the driver, agents need time to reconnect.
@@ -107,6 +122,8 @@ class Dispatcher:
             self._wakeup.clear()
             try:
                 await self._dispatch()
+            except StoreUnavailableError as error:
+                logger.debug("Cannot update the job queue: %s", error)
             except Exception:
                 logger.exception("Cannot update the job queue")
                 await asyncio.sleep(CHECK_INTERVAL)
@@ -168,13 +185,23 @@ class Dispatcher:
             self._handle_text(job, message)
             return
         elif (pending := self._inbox.reports.get(message.lease)) is None or pending.outcome is Outcome.INTERRUPTED:
-            log = message.log[: MAX_ATTEMPT_LOG_SIZE - self._log_sizes[message.lease]]
-            self._log_sizes[message.lease] += len(log)
-            self._inbox.logs[message.lease] += log
-            if not isinstance(message, TaskOutput):
+            if not self._add_output(message):
+                self._send(node, ResendOutput(lease=message.lease, offset=self._log_sizes[message.lease]))
+            elif not isinstance(message, TaskOutput):
                 self._inbox.reports[message.lease] = report = self._check_report(job, message)
                 self._exclude_if_unsuitable(job, node, report)
         self._wakeup.set()
+
+    def _add_output(self, message: TaskOutput | TaskFinished) -> bool:
+        """Queue the part of the output that is new. Return False if earlier output is missing."""
+        size = self._log_sizes[message.lease]
+        offset = size if message.offset is None else max(0, message.offset)
+        if offset > size:
+            return False
+        log = message.log[size - offset :]
+        self._inbox.logs[message.lease] += log[: max(0, MAX_ATTEMPT_LOG_SIZE - size)]
+        self._inbox.log_offsets[message.lease] = self._log_sizes[message.lease] = size + len(log)
+        return True
 
     def _handle_text(self, job: ActiveJob, message: TaskText) -> None:
         stream, text = self.streams.get(job.id), message.text.decode(errors="replace")
@@ -243,6 +270,10 @@ class Dispatcher:
 
     async def _dispatch(self) -> None:
         async with self._lock:
+            if not self.queue.store.writable:
+                # Agents may be looking for another leader. Their reports stay in the inbox.
+                self._deadlines = dict.fromkeys(self._deadlines, time.monotonic() + self._lease_timeout)
+                return
             self._expire()
             inbox, self._inbox = self._inbox, _Inbox()
             limits = self._get_limits()
@@ -252,9 +283,7 @@ class Dispatcher:
                 started = await self._commit(lambda transaction: self._apply(transaction, inbox, limits))
             except Exception:
                 # Agents send each report only once per connection.
-                for lease, log in self._inbox.logs.items():
-                    inbox.logs[lease] += log
-                self._inbox = _Inbox(inbox.logs, self._inbox.reports | inbox.reports)
+                self._inbox = inbox.merge(self._inbox)
                 raise
             for node, task in started:
                 self._send(node, task)
@@ -320,6 +349,8 @@ class Dispatcher:
         for lease_id, log in inbox.logs.items():
             if (lease := state.leases.get(lease_id)) is not None:
                 transaction.append_log(lease.node, lease_id, log.decode(errors="replace"))
+                if lease_id not in inbox.reports:
+                    transaction.set_log_offset(lease, inbox.log_offsets[lease_id])
         for report in inbox.reports.values():
             if (lease := state.leases.get(report.lease)) is not None:
                 enrolled = self._events.state.nodes.get(lease.node)

@@ -50,3 +50,5 @@ class Lease:
     """Seconds since the epoch."""
     plan: str = ""
     """See `StartTask.plan`."""
+    log_offset: int = 0
+    """The bytes of the attempt's output that are stored."""

@@ -67,10 +67,9 @@ def list_tasks(connection: sa.Connection, job: str, start: int, count: int, stat
     if state is not None:
         # An expression keeps the database from using the index on the state, which would sort all matches per page.
         query = query.where(job_tasks.c.state + "" == state)
+    query = query.order_by(job_tasks.c.position).limit(count)
     tasks, size = [], 0
-    with closing(
-        connection.execute(query.order_by(job_tasks.c.position).limit(count), execution_options=STREAMED)
-    ) as rows:
+    with closing(connection.execute(query, execution_options=STREAMED)) as rows:
         for row in rows:
             texts: tuple[str, str, str] = (row.payload, row.result, row.error)
             state, outputs = TaskState(row.state), decode_files(row.outputs)

@@ -216,7 +216,7 @@ class Transaction:
             return None
         job = self.state.jobs[job_id]
         lease = Lease(secrets.token_hex(12), job_id, row.position, node, row.cost, time.time(), plan)
-        values = {"lease": lease.id, "node": node, "started_at": lease.started_at, "plan": plan}
+        values = {"lease": lease.id, "node": node, "started_at": lease.started_at, "plan": plan, "log_offset": 0}
         self._update_task(lease, state=TaskState.RUNNING, **values)
         self.state.leases[lease.id] = lease
         if plan:
@@ -258,6 +258,11 @@ class Transaction:
         entry = {"job": job.id, "position": lease.index, "node": node, "text": text.replace("\0", "\ufffd")}
         self.connection.execute(_INSERT_LOG, entry)
         self._save(replace(job, log_size=log_size), size)
+
+    def set_log_offset(self, lease: Lease, offset: int) -> None:
+        """Store how many bytes of an attempt's output were appended. The next leader asks the agent for the rest."""
+        self._update_task(lease, log_offset=offset)
+        self.state.leases[lease.id] = replace(lease, log_offset=offset)
 
     def finish(self, node: str, report: TaskFinished, owner: str, speed: float = 1.0) -> bool:
         """End a lease, and finish or requeue its task. Return False, and do nothing, unless `node` holds the lease.
@@ -487,5 +492,5 @@ def _load_job(connection: sa.Connection, job_id: str) -> ActiveJob:
 
 def _load_leases(connection: sa.Connection, job_id: str) -> dict[str, Lease]:
     columns = (_tasks.lease, _tasks.job, _tasks.position, _tasks.node, _tasks.cost, _tasks.started_at, _tasks.plan)
-    query = sa.select(*columns).where(_tasks.job == job_id, _tasks.state == TaskState.RUNNING)
+    query = sa.select(*columns, _tasks.log_offset).where(_tasks.job == job_id, _tasks.state == TaskState.RUNNING)
     return {row.lease: Lease(*row) for row in connection.execute(query)}

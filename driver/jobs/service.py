@@ -22,6 +22,7 @@ from computemesh.driver.jobs.files import JobFileStore
 from computemesh.driver.jobs.queue import Transaction
 from computemesh.driver.nodes.service import NodeService
 from computemesh.driver.nodes.wake_on_lan import Demand
+from computemesh.driver.state.errors import StoreUnavailableError
 from computemesh.driver.state.event_log import EventLog
 from computemesh.environments.compatibility import validate_environment
 from computemesh.exceptions import InvalidJobError, RequestRejectedError
@@ -118,7 +119,12 @@ class JobService:
             await self._check_sizes(user, request)
             job = await self.dispatcher.update(lambda transaction: transaction.submit(user, request, costs))
         self._record("job-submitted", f"{user} submitted {job} with {format_count(len(costs), 'task')}", job, user)
-        return Submission(await self._describe(user, job), created=True)
+        try:
+            return Submission(await self._describe(user, job), created=True)
+        except StoreUnavailableError:
+            raise StoreUnavailableError(
+                f"The job was stored as {job}, but the database has failed since. Do not submit it again."
+            ) from None
 
     async def list_jobs(
         self, user: str | None, count: int, explained: int = 0, omitted_kinds: Collection[str] = ()

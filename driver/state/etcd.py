@@ -49,7 +49,7 @@ class EtcdClient:
             authority, _, rest = url.removeprefix("etcd://").replace("?", "/?", 1).partition("/")
             credentials, _, hosts = authority.rpartition("@")
             path, _, query = rest.partition("?")
-            options = dict(parse_qsl(query, strict_parsing=True, keep_blank_values=True))
+            options = dict(parse_qsl(query.replace("+", "%2B"), strict_parsing=True, keep_blank_values=True))
             parts = [urlsplit(f"//{host}") for host in hosts.split(",")]
             self._endpoints = [(part.hostname or "", part.port or DEFAULT_PORT) for part in parts]
             valid = url.startswith("etcd://") and "@" not in rest and all(host for host, _ in self._endpoints)

@@ -53,6 +53,8 @@ REPORTED_KINDS = SCHEDULER_EVENTS | NODE_EVENTS | {"node-event", "worker-joined"
 AUDIT_ONLY_KINDS = frozenset({"job-placed", "api-keys-used"})
 """Kinds that are so frequent that they would hide the others in a list of recent events."""
 KNOWN_KINDS = STATE_CHANGES | DRIVER_EVENTS | SCHEDULER_EVENTS | NODE_EVENTS | RETIRED_KINDS
+DEFERRABLE_KINDS = (KNOWN_KINDS - STATE_CHANGES) | {"node-availability-ended", "allocation-started", "allocation-ended"}
+"""Kinds that report an event which no client waits for. During an outage of the store, they are written later."""
 
 _KIND_PATTERN = re.compile(r"[a-z0-9-]{1,64}")
 _RESERVED_KEYS = frozenset({"self", "kind", "text", "node", "actor"})

@@ -3,19 +3,32 @@
 from __future__ import annotations
 
 import asyncio
+import json
+import logging
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 from computemesh import config
 from computemesh.driver.state.caller import get_caller, get_current_task
+from computemesh.driver.state.errors import StoreUnavailableError
+from computemesh.driver.state.event_kinds import DEFERRABLE_KINDS, STATE_CHANGES
 from computemesh.driver.state.journal import Journal, RecordFilter
 from computemesh.driver.state.model import ClusterState, JournalRecord
 from computemesh.protocol.codec import to_builtins
 
+logger = logging.getLogger(__name__)
+
+MAX_DEFERRED_RECORDS = 5000
+MAX_DEFERRED_SIZE = 8 * 2**20
+"""Bytes."""
+
 
 class EventLog:
     """Writes records to the journal, applies them to `state`, and notifies subscribers.
+
+    While the store is unavailable, a transaction with only `DEFERRABLE_KINDS` does not raise. Its records are kept in
+    memory, and take effect with the next write that succeeds.
 
     Parameters
     ----------
@@ -31,6 +44,13 @@ class EventLog:
         self._subscribers: dict[Callable[[JournalRecord], None], None] = {}  # an ordered set
         self._uncommitted: list[JournalRecord] | None = None
         self._transaction_task: asyncio.Task[object] | None = None
+        self._deferred: list[JournalRecord] = []
+        self._deferred_size = self._dropped = 0
+
+    @property
+    def writable(self) -> bool:
+        """False while writes are known to fail."""
+        return self._journal.store.writable
 
     @property
     def last_sequence(self) -> int:
@@ -56,7 +76,7 @@ class EventLog:
         actor = str(data.pop("actor", "") or caller.name)
         source = caller.address if caller.name in ("", actor) else ""
         with self.transaction() as records:
-            sequence = self.last_sequence + len(records) + 1
+            sequence = self.last_sequence + len(self._deferred) + len(records) + 1
             record = JournalRecord(sequence, time.time(), kind, text, node, data, actor, source)
             records.append(record)
         return record
@@ -88,7 +108,19 @@ class EventLog:
             if outermost:
                 self._uncommitted = self._transaction_task = None
         if outermost and records:
-            self._commit(records)
+            try:
+                self._commit(records)
+            except StoreUnavailableError:
+                committed = self.last_sequence >= records[-1].sequence  # A subscriber has raised the error.
+                if committed or any(record.kind not in DEFERRABLE_KINDS for record in records):
+                    raise
+                self._defer(records)
+
+    def flush(self) -> None:
+        """Write the deferred records, if the store is available. Call this periodically."""
+        if self._deferred:
+            with suppress(StoreUnavailableError):
+                self._commit([])
 
     def subscribe(self, callback: Callable[[JournalRecord], None]) -> Callable[[], None]:
         """Call `callback` with each new record. Return a function that unsubscribes.
@@ -108,7 +140,7 @@ class EventLog:
 
     async def snapshot_if_due(self) -> None:
         """Save a snapshot if many records were written since the last one."""
-        if self._journal.snapshot_due():
+        if self.writable and self._journal.snapshot_due():
             await self._save_snapshot()
 
     async def compact(self) -> None:
@@ -117,15 +149,39 @@ class EventLog:
         await asyncio.to_thread(self._journal.prune, time.time() - self._retention)
 
     def close(self) -> None:
-        """Close the journal and its store."""
-        self._journal.close()
+        """Close the journal and its store. Deferred records that cannot be written go to the log."""
+        try:
+            self.flush()
+        finally:
+            self._journal.close()
+        if self._deferred:
+            lines = (f"  {time.ctime(record.time)} {record.kind}: {record.text!r:.300}" for record in self._deferred)
+            logger.warning("The database was unavailable, so the journal lacks these events:\n%s", "\n".join(lines))
+            self._deferred = []
+
+    def _defer(self, records: Sequence[JournalRecord]) -> None:
+        # This also rejects a record that cannot be encoded. It would make all later writes fail.
+        size = sum(len(f"{item.text}{item.node}{item.actor}{json.dumps(item.data)}".encode()) for item in records)
+        # The rest of the room is reserved for state changes, so that a flood of reports cannot displace them.
+        share = 1 if any(record.kind in STATE_CHANGES for record in records) else 0.8
+        count = len(self._deferred) + len(records)
+        if count > share * MAX_DEFERRED_RECORDS or self._deferred_size + size > share * MAX_DEFERRED_SIZE:
+            self._dropped += len(records)
+        else:
+            self._deferred += records
+            self._deferred_size += size
 
     def _commit(self, records: Sequence[JournalRecord]) -> None:
+        self._journal.store.check_writable()
+        records = [*self._deferred, *records]
         try:
             self._journal.append(records)
         finally:
             # Committed records take effect even if the head file could not be written.
             if self.last_sequence == records[-1].sequence:
+                if self._dropped:
+                    logger.warning("Dropped %d events while the database was unavailable.", self._dropped)
+                self._deferred, self._deferred_size, self._dropped = [], 0, 0
                 for record in records:
                     self.state.apply(record)
                 for record in records:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import secrets
 import zlib
 from collections.abc import Sequence
@@ -139,7 +140,18 @@ class Journal:
         self._write_head(head)
 
     def _write_head(self, head: Path) -> None:
-        write_private(head, f"{self._identifier} {self.last_sequence}\n".encode())
+        write_private(head, self._format_head())
+
+    def _update_head(self, head: Path) -> None:
+        try:
+            self._write_head(head)
+        except OSError:  # The commit may have filled the disk. Overwriting one sector needs no space.
+            with head.open("r+b", buffering=0) as file:
+                file.write(self._format_head())
+                os.fsync(file.fileno())
+
+    def _format_head(self) -> bytes:
+        return f"{self._identifier} {self.last_sequence}\n".encode()
 
     def append(self, records: Sequence[JournalRecord]) -> None:
         """Write records in one transaction. Their sequence numbers must continue from `last_sequence`."""
@@ -161,7 +173,7 @@ class Journal:
         self.last_sequence = records[-1].sequence
         # After the commit: a crash in between leaves the journal ahead of the head file, which is valid.
         if self._head is not None and any(record.kind in STATE_CHANGES for record in records):
-            self._write_head(self._head)
+            self._update_head(self._head)
 
     def newest(self, count: int, selection: RecordFilter) -> list[JournalRecord]:
         """Return the newest `count` records that match `selection`, oldest first.

@@ -1,6 +1,7 @@
 """The tables of the state store, in types that SQLite and PostgreSQL share.
 
-To change a table, add a revision to ``migrations/versions`` and set `REVISION` to its identifier.
+To change a table, add a revision to ``migrations/versions`` and set `REVISION` to its identifier. A revision must use
+the types `Text` and `Integer` of this module, and must work on both databases.
 """
 
 from __future__ import annotations
@@ -8,7 +9,7 @@ from __future__ import annotations
 import sqlalchemy as sa
 from sqlalchemy import BigInteger, Boolean, Column, Double, Index, MetaData, String, Table
 
-REVISION = "0009"
+REVISION = "0010"
 """The Alembic revision that these tables correspond to."""
 
 Integer = BigInteger().with_variant(sa.Integer, "sqlite")
@@ -172,6 +173,7 @@ job_tasks = Table(
     Column("result", Text, nullable=False, server_default=""),
     Column("outputs", Text, nullable=False, server_default=""),
     Column("plan", Text, nullable=False, server_default=""),  # The ID of the plan whose group has the lease.
+    Column("log_offset", BigInteger, nullable=False, server_default="0"),  # bytes of the attempt's stored output
     Index("job_tasks_by_cost", "job", "state", "cost", "position"),
 )
 

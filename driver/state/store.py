@@ -123,6 +123,11 @@ class StateStore:
         """False from a failure of the database until it works again."""
         return not self._write_failure
 
+    @property
+    def writable(self) -> bool:
+        """Whether the database is available and this object has a term."""
+        return self.available and self.term is not None
+
     def read_term(self) -> int:
         """Return the newest term that any driver has started, or 0 for an empty database."""
         with self.read() as connection:

@@ -70,8 +70,11 @@ class Attempt(ABC):
         """The language model of a model task."""
         self._seconds = 0.0
         self._outputs: list[JobFile] = []
-        self._unsent, self._tail = bytearray(), ""
-        self._log_size = 0
+        self.log = bytearray()
+        """All output. It is kept until the lease ends, because a driver can fail before it has stored a part."""
+        self.sent = 0
+        """The bytes of `log` that need not be sent again."""
+        self._tail = ""
 
     async def run(self) -> TaskFinished:
         """Run the task, and return the report for the driver."""
@@ -90,13 +93,14 @@ class Attempt(ABC):
     def build_report(self, outcome: Outcome, error: str = "", result: str = "") -> TaskFinished:
         """Return the final report, with the output that was not sent yet."""
         if self._tail and not self._tail.endswith("\n"):
-            self._unsent += b"\n"
+            self.log += b"\n"
         return TaskFinished(
             lease=self.task.lease,
             outcome=outcome,
             result=result.encode(),
             error=error[: batch.MAX_ERROR_LENGTH].encode(errors="replace"),
-            log=bytes(self._unsent),
+            log=bytes(self.log[self.sent :]),
+            offset=self.sent,
             seconds=self._seconds,
             outputs=tuple(self._outputs),
         )
@@ -206,20 +210,18 @@ class CommandAttempt(Attempt):
             raise TaskFailedError(f"Cannot store the output files. {error}") from None
 
     def _add_output(self, text: str) -> None:
-        data = text.encode()[: MAX_LOG_SIZE - self._log_size]
-        self._log_size += len(data)
-        self._unsent += data
+        self.log += text.encode()[: max(0, MAX_LOG_SIZE - len(self.log))]
         self._tail = (self._tail + text[-QUOTED_SIZE:])[-QUOTED_SIZE:]
 
     def _report_progress(self, text: str) -> None:
-        if not self._log_size:  # The first message shows that a build or a pull is the reason for the delay.
-            self._log_size = len(notice := f"[Preparing the node: {text:.200}]\n".encode(errors="replace"))
-            self._unsent += notice
+        if not self.log:  # The first message shows that a build or a pull is the reason for the delay.
+            self.log += f"[Preparing the node: {text:.200}]\n".encode(errors="replace")
             self._send_output()
 
     def _send_output(self) -> None:
-        if self._unsent and self._host.send(TaskOutput(lease=self.task.lease, log=bytes(self._unsent))):
-            self._unsent.clear()
+        unsent = bytes(self.log[self.sent :])
+        if unsent and self._host.send(TaskOutput(lease=self.task.lease, log=unsent, offset=self.sent)):
+            self.sent += len(unsent)
 
 
 def check_limits(spec: JobSpec, owner_timeout: float | None, seconds: float, cpu_seconds: float) -> None:

@@ -9,6 +9,8 @@ from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+import msgspec
+
 from computemesh.exceptions import ComputeMeshError
 from computemesh.models.batch import ExecutorKind, JobSpec
 from computemesh.models.node import ALLOW_ALL_TASKS, BatchSupport, NodeInfo, TaskAllowlist
@@ -27,6 +29,7 @@ from computemesh.protocol.batch import (
     ClaimTasks,
     EndLeases,
     Outcome,
+    ResendOutput,
     StartTask,
     TaskFinished,
 )
@@ -102,8 +105,8 @@ class BatchManager:
         self._claim: dict[str, int] | None = None
         """The slots in the last `ClaimTasks` on this connection."""
         self._runs: dict[str, tuple[Attempt, asyncio.Task[None]]] = {}
-        self._reports: dict[str, TaskFinished] = {}
-        """The reports that the driver has not acknowledged, by lease."""
+        self._reports: dict[str, tuple[TaskFinished, bytes]] = {}
+        """The reports that the driver has not acknowledged, each with the attempt's whole output, by lease."""
         self._jobs: dict[str, LocalJob] = {}
         self._idle_timers: dict[str, asyncio.TimerHandle] = {}
         self._gpus: dict[str, Sequence[int]] = {}
@@ -166,16 +169,22 @@ class BatchManager:
         """Repeat the claim and the unacknowledged reports on a new connection."""
         self._claim = None
         self.update_claim(self._accepting)
-        for report in self._reports.values():
+        for report, _ in self._reports.values():
             self.send(report)
 
     def handle_message(self, message: BatchCommand) -> None:
-        """Start or end leases."""
+        """Start or end leases, or send output again."""
         if isinstance(message, EndLeases):
             for lease in message.leases:
                 self._reports.pop(lease, None)
                 if lease in self._runs:
                     self._remove(lease).cancel()
+        elif isinstance(message, ResendOutput):
+            if message.lease in self._runs:
+                self._runs[message.lease][0].sent = message.offset
+            elif message.lease in self._reports:
+                report, log = self._reports[message.lease]
+                self._report(msgspec.structs.replace(report, log=log[message.offset :], offset=message.offset), log)
         elif self._has_room(message):
             self._start(message)
         else:
@@ -186,9 +195,10 @@ class BatchManager:
     def interrupt(self, leases: Iterable[str], reason: str) -> None:
         """Kill tasks, and let the driver requeue them."""
         for lease in list(leases):
-            report = self._runs[lease][0].build_report(Outcome.INTERRUPTED, reason)
+            attempt, _ = self._runs[lease]
+            report = attempt.build_report(Outcome.INTERRUPTED, reason)
             self._remove(lease).cancel()
-            self._report(report)
+            self._report(report, bytes(attempt.log))
 
     def interrupt_models(self, reason: str, keep: Callable[[str], bool] = lambda model: False) -> None:
         """Requeue the model tasks, except those of the models that `keep` accepts."""
@@ -259,10 +269,10 @@ class BatchManager:
         report = await attempt.run()
         if report.lease in self._runs:
             self._remove(report.lease)
-            self._report(report)
+            self._report(report, bytes(attempt.log))
 
-    def _report(self, report: TaskFinished) -> None:
-        self._reports[report.lease] = report
+    def _report(self, report: TaskFinished, log: bytes = b"") -> None:
+        self._reports[report.lease] = report, log
         self.send(report)
 
     def _remove(self, lease: str) -> asyncio.Task[None]:

@@ -1,5 +1,7 @@
 """One conformance suite for the elections in PostgreSQL and etcd."""
 
+import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 
 import pytest
@@ -8,8 +10,10 @@ from computemesh.driver.state.election import open_election
 from computemesh.driver.state.errors import StoreUnavailableError
 from computemesh.driver.state.store import StateStore
 from computemesh.exceptions import ConfigurationError
+from computemesh.testing.ports import reserved_port
 from computemesh.testing.services import EtcdServer
 from computemesh.testing.waiting import wait_for
+from tests.driver.state.helpers import create_certificate
 
 pytestmark = pytest.mark.ha
 
@@ -102,3 +106,38 @@ def test_etcd_needs_authentication(join, etcd):
     for wrong in (etcd.url.replace(etcd.password, "wrong"), etcd.url.replace("/mesh/", "/other/")):
         with pytest.raises(ConfigurationError, match="rejects the user mesh"):
             join(wrong, "a:1")
+
+
+def test_etcd_with_tls_and_password_file(join, tmp_path):
+    certificate, key = create_certificate(tmp_path)
+    server = EtcdServer(options=[f"--cert-file={certificate}", f"--key-file={key}"])
+    (tmp_path / "password").write_text(f"{server.password}\n")
+    with reserved_port() as port:
+        server.options.append(f"--listen-client-urls=http://127.0.0.1:{server.port},https://127.0.0.1:{port}")
+        url = f"etcd://mesh@127.0.0.1:{port}/mesh/a?password-file={tmp_path / 'password'}"
+        with server:
+            assert join(f"{url}&cacert={certificate}", "a:1").campaign() == "a:1"
+            with pytest.raises(StoreUnavailableError, match="certificate verify failed"):
+                join(f"{url}&tls=true", "b:1").campaign()
+
+
+def test_renewal_keeps_lease(join, url):
+    first, second = join(url, "a:1", 5), join(url, "b:1")
+    end = time.monotonic() + 7
+    while time.monotonic() < end:
+        assert first.campaign() == "a:1"
+        time.sleep(0.25)
+        assert second.campaign() == "a:1"
+
+
+def test_concurrent_candidates(join, url):
+    elections = [join(url, f"{number}:1") for number in range(4)]
+    with ThreadPoolExecutor(4) as pool:
+        assert len(set(pool.map(lambda election: election.campaign(), elections))) == 1
+
+
+@pytest.mark.parametrize("url", ["etcd://u:se/cret@h/p", "etcd://u:secret@h:x/p", "etcd://u:secret@h?a=b", "etcd://h"])
+def test_invalid_url(join, url):
+    with pytest.raises(ConfigurationError) as caught:
+        join(url, "a:1")
+    assert "cret" not in str(caught.value)

@@ -2,13 +2,14 @@
 
 import asyncio
 import threading
-from contextlib import closing
-from unittest.mock import Mock
+from contextlib import closing, contextmanager
+from unittest.mock import Mock, patch
 
 import pytest
 
-from computemesh.driver.state import journal
+from computemesh.driver.state import event_log, journal
 from computemesh.driver.state.caller import Caller, propagate_caller, set_caller
+from computemesh.driver.state.errors import StoreUnavailableError
 from computemesh.driver.state.event_log import EventLog
 from computemesh.driver.state.recovery import open_journal
 
@@ -63,7 +64,7 @@ async def test_other_task_cannot_join_transaction(events):
 
 
 def test_commit_applies_despite_head_error(events, monkeypatch):
-    monkeypatch.setattr(journal, "write_private", Mock(side_effect=OSError))
+    monkeypatch.setattr(journal.Journal, "_update_head", Mock(side_effect=OSError))
     with pytest.raises(OSError):
         events.record("node-enrolled", "", "a")
     assert list(events.state.nodes) == ["a"]
@@ -114,3 +115,38 @@ async def test_caller_is_not_inherited(events):
     await propagate_caller(asyncio.create_task(record("propagated")))
     actors = {record.text: record.actor for record in events.newest(3)}
     assert actors == {"callback": "", "task": "", "propagated": "alice"}
+
+
+@contextmanager
+def outage(events):
+    with patch.object(events._journal.store, "_write_failure", "disk full"):
+        yield
+
+
+def test_events_are_deferred_in_outage(events):
+    seen = []
+    events.subscribe(seen.append)
+    with outage(events):
+        first = events.record("node-dead", "", "a")
+        with pytest.raises(StoreUnavailableError), events.transaction():  # noqa: PT012
+            events.record("user-enrolled", "")
+            events.record("node-enrolled", "", "b")
+        with pytest.raises(UnicodeError):
+            events.record("node-event", "\ud800")
+        second = events.record("node-alive", "", "a")
+        events.flush()
+        assert not seen
+    events.flush()
+    events.flush()
+    assert seen == events.newest(9) == [first, second]
+
+
+def test_deferred_events_are_bounded(events, monkeypatch):
+    monkeypatch.setattr(event_log, "MAX_DEFERRED_RECORDS", 5)
+    with outage(events):
+        events.record("node-event", "x" * event_log.MAX_DEFERRED_SIZE)
+        for _ in range(9):
+            events.record("node-event", "small")
+        events.record("allocation-ended", "ended", "a", cluster="c")
+    events.record("node-enrolled", "later", "a")
+    assert [record.text for record in events.newest(20)] == ["small"] * 4 + ["ended", "later"]
