@@ -8,6 +8,7 @@ import datetime
 import errno
 import json
 import logging.handlers
+import os
 import re
 import signal
 import socket
@@ -44,6 +45,7 @@ from computemesh.driver.state.election import open_election
 from computemesh.driver.state.errors import StoreUnavailableError
 from computemesh.driver.state.model import DriverRecord
 from computemesh.driver.state.recovery import check_home, has_authority, open_journal
+from computemesh.driver.state.secret_files import list_secret_files
 from computemesh.driver.state.storage import Storage, get_local_path, open_storage
 from computemesh.driver.state.store import StateStore
 from computemesh.environments.builder import EnvironmentBuilder, default_directory
@@ -145,6 +147,7 @@ def create_local_driver(listen: ListenConfig) -> LocalDriver:
     """Create the parts of a driver that do not depend on its role."""
     directory, host = listen.home / "driver", listen.name or _detect_address(listen.host)
     hidden = [listen.dashboard.key if listen.dashboard else None, get_local_path(listen.storage)]
+    hidden += list_secret_files(os.environ, listen.state, listen.election)
     # A layer is a kind of sandbox, such as bubblewrap.
     sandbox = choose_sandbox(configured_layer("driver.sandbox"), listen.home, filter(None, hidden))
     sandboxes = SchedulerSandboxes(sandbox, SandboxUsers(directory / "sandbox-users.json"))
@@ -261,6 +264,7 @@ def run(
         return await serve(listen, ready, stop, following)
 
     logging.getLogger("computemesh").addHandler(_create_log_handler(listen.home, "driver"))
+    logging.raiseExceptions = False  # On a full disk, each message would print a traceback.
     config.apply_log_level()
     raise_file_limit()
     logging.getLogger("tornado").addHandler(_create_log_handler(listen.home, "http"))

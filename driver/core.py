@@ -164,7 +164,7 @@ class Driver:
             repeat(MAINTENANCE_INTERVAL, self.jobs.prune, self.models.prune),
             repeat(MAINTENANCE_INTERVAL, self.wheels.collect, self.jobs.files.collect, self.models.files.collect),
             repeat(MAINTENANCE_INTERVAL, self.cluster_storage.files.collect),
-            repeat(HEALTH_CHECK_INTERVAL, self._flush_usage),
+            repeat(HEALTH_CHECK_INTERVAL, self.events.flush, self.agents.save_inventories, self._flush_usage),
             repeat(HEALTH_CHECK_INTERVAL, self.policy.reload, self.events.snapshot_if_due),
             repeat(MAINTENANCE_INTERVAL, self._prune_usage, self.events.compact, self.rotation.reconcile),
             repeat(HEALTH_CHECK_INTERVAL, self.wake_on_lan.run),  # This restarts the loop after an error.
@@ -224,5 +224,7 @@ async def repeat(interval: float, *callbacks: Callable[[], object]) -> None:
             try:
                 if inspect.isawaitable(result := callback()):
                     await result
+            except StoreUnavailableError as error:  # The store logs an outage once.
+                logger.debug("Periodic callback %s failed: %s", callback.__qualname__, error)
             except Exception:
                 logger.exception("Periodic callback %s failed", callback.__qualname__)

@@ -275,5 +275,6 @@ def _with_arguments(routes: list[Route], **arguments: object) -> list[Route]:
 
 
 def _log_request(handler: web.RequestHandler) -> None:
-    if handler.get_status() >= 500:
-        logger.error("%s %s: %d", handler.request.method, handler.request.path, handler.get_status())
+    if (status := handler.get_status()) >= 500:
+        level = logging.DEBUG if status == 503 else logging.ERROR  # Clients poll during an outage.
+        logger.log(level, "%s %s: %d", handler.request.method, handler.request.path, status)

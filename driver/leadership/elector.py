@@ -118,6 +118,8 @@ class Elector:
         except ComputeMeshError as error:
             if not self.status.error:
                 logger.warning("Cannot take part in the election: %s", error)
+            if not self.status.elected:  # After an outage, the leader should get its lease back and keep its term.
+                self._abstain_until = max(self._abstain_until, time.monotonic() + self.lease)
             self.status = replace(self.status, error=str(error))
             return
         leader, router, _ = holder.split(" ") if holder else ("", "", "")

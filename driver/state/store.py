@@ -68,7 +68,7 @@ class StateStore:
     ----------
     location : Path or str
         A SQLite file or a ``postgresql://`` URL. A file is created or migrated at once, and the caller must hold the
-        lock on the home directory. PostgreSQL is only changed by `start_term`.
+        lock on the home directory. PostgreSQL is only changed by `start_term`, and may be unavailable at this time.
 
     Raises
     ------
@@ -78,8 +78,6 @@ class StateStore:
         If this version cannot migrate the SQLite database. Its contents are not changed.
     ConfigurationError
         If the URL is invalid, psycopg is missing, or PostgreSQL rejects the credentials or does not ask for any.
-    StoreUnavailableError
-        If PostgreSQL does not respond.
 
     Examples
     --------
@@ -336,7 +334,7 @@ class StateStore:
         # An almost full disk can fail and recover with every write.
         if warn := time.monotonic() - self._warned_at >= _WARNING_INTERVAL:
             self._warned_at = time.monotonic()
-            logger.warning("The database %s is unavailable (%s). Running work continues.", self.name, reason)
+            logger.warning("The database %s is unavailable (%s).", self.name, reason)
         if self.shared:
             self._engine.dispose()  # The idle connections may lead to a former primary server.
         while not stop.wait(PROBE_INTERVAL):
@@ -366,7 +364,8 @@ class StateStore:
         except DBAPIError as error:
             if postgresql.is_misconfigured(cause := get_cause(error)):
                 raise ConfigurationError(f"Cannot use the database {self.name}: {summarize(cause)}.") from None
-            raise self._unavailable_error(summarize(cause)) from None
+            with suppress(StoreUnavailableError):  # A driver must start during an outage, to adopt its schedulers.
+                self._raise_if_outage(error)
 
     def _open_file(self, path: Path) -> None:
         try:

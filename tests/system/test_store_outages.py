@@ -75,7 +75,7 @@ def setup(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[tuple[Mesh
             actions = (server.kill, server.start) if request.param == "killed" else (server.suspend, server.resume)
             options, outage = ("--state", server.create_database()), partial(between, *actions)
         mesh = stack.enter_context(new_cluster(tmp_path))
-        mesh.start_driver(*options)
+        mesh.start_driver(*options, *(("--storage", str(tmp_path / "storage")) if options else ()))
         mesh.start_node("desk", "--threads", "3")
         mesh.wait_for_nodes("desk")
         yield mesh, outage
@@ -133,5 +133,8 @@ def test_next_leader_gets_output_from_outage(setup: tuple[MeshHarness, Outage]) 
     with outage():
         finish_tasks(mesh)
         mesh.kill("driver")
-    mesh.start_driver()
+        mesh.launch_driver("driver")
+        wait_for(
+            lambda: "Cannot take part" in (mesh.home / "logs" / "driver.log").read_text().rpartition("leader for")[2]
+        )
     check_job(ada, job)

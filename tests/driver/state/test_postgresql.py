@@ -55,10 +55,10 @@ def store(connect):
 @pytest.mark.parametrize(
     "change", [":{}x@", ":{}@x@", ":x/{}@", ":{}%zz@", ":{}@[", "x:{}@", ":{}@/?unknown=", ":{}@127.0.0.1:1/x?options="]
 )
-def test_errors_hide_password(postgres, url, change):
+def test_errors_hide_password(postgres, url, connect, change):
     wrong = url.replace(f":{postgres.password}@", change.format(postgres.password))
     with pytest.raises((ConfigurationError, StoreUnavailableError)) as caught:
-        StateStore(wrong)
+        connect(wrong).read_term()
     assert postgres.password not in "".join(traceback.format_exception(caught.value))
 
 
