@@ -37,7 +37,7 @@ properties:
               Announce the driver with multicast DNS, so that `mesh join` needs no address on the local network.
             type: boolean
           scheduler-orphan-timeout:
-            description: How long a scheduler keeps running without a leader, for example after the driver has stopped.
+            description: How long a scheduler keeps running without a leader, for example after the driver has stopped. With 0, a single driver stops all clusters when it exits.
             type: [string, number]
             format: duration
             minimum: 0

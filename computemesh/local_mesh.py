@@ -41,6 +41,8 @@ SETTINGS = {
     # The mesh listens on the loopback address and runs only this user's code, as a LocalCluster does.
     "DASK_COMPUTEMESH__AGENT__ALLOW_UNSANDBOXED": "True",
     "DASK_COMPUTEMESH__CLUSTERS__ALLOW_UNSANDBOXED": "True",
+    # No other driver will adopt the schedulers.
+    "DASK_COMPUTEMESH__DRIVER__SCHEDULER_ORPHAN_TIMEOUT": "0",
     # Workers stay on all nodes until the mesh is closed.
     "DASK_COMPUTEMESH__CLUSTERS__WARM_WORKERS": "1000",
     "DASK_COMPUTEMESH__CLUSTERS__IDLE_TIMEOUT": "3650 days",

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from computemesh import config
 from computemesh.driver.api.gateway import Gateway, Readiness
 from computemesh.driver.api.server import ApiServer
 from computemesh.driver.clusters.service import CHECK_INTERVAL
@@ -167,7 +168,10 @@ class DriverProcess:
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(ROLE_CHECK_INTERVAL):
                         await self._changed.wait()
-            await asyncio.sleep(DRAIN_TIME if self._elector else 0.01)
+            if self._elector is not None:
+                await asyncio.sleep(DRAIN_TIME)
+            elif self.driver is not None and not config.get_seconds("driver.scheduler-orphan-timeout"):
+                await self.driver.clusters.stop_all("the driver was stopped")
 
     async def _wake_on_stop(self) -> None:
         await self._stop.wait()

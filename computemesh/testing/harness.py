@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import signal
 import subprocess
 import sys
 import threading
@@ -14,12 +15,12 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import psutil
 
-from computemesh.exceptions import DriverError
+from computemesh.exceptions import ComputeMeshError, DriverError
 from computemesh.models.drivers import DriverInfo, DriverRole
 from computemesh.net.address import DEFAULT_PORT
 from computemesh.net.api_client import DriverClient, DriverStatus, enroll
 from computemesh.net.connection import Connection
-from computemesh.net.leader import Effect
+from computemesh.net.leader import Effect, get_drivers
 from computemesh.protocol.codec import from_builtins
 from computemesh.security.credentials import Identity, load_identity
 from computemesh.testing.processes import ProcessExitedError, ProcessGroup, command_line
@@ -304,6 +305,10 @@ class MeshHarness(ProcessGroup):
     def shut_down(self) -> None:
         """Stop the agents before the driver, so that they can deregister."""
         self.terminate(self.processes.keys() - self.drivers.keys())
+        if len(self.drivers) == 1 and DRIVER in self.processes and self.processes[DRIVER].poll() is None:
+            self.signal_tree(DRIVER, signal.SIGCONT)
+            with contextlib.suppress(ComputeMeshError):  # Unlike SIGTERM, this also closes the clients.
+                self.api.post("/v1/shutdown", {})
         self.terminate(self.drivers)
         for name in self.drivers:
             self.kill(name)
@@ -345,6 +350,8 @@ class _PollingClient(DriverClient):
             return connection.read_json()
 
         with self._lock:
+            if get_drivers(self.identity).has_followers:  # Only a new connection notices another leader.
+                self.close()
             if self._connection is not None:
                 try:
                     return read(self._connection)

@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 import shutil
 import signal
+import subprocess
+import sys
 import time
 import urllib.request
 from pathlib import Path
@@ -12,6 +14,7 @@ from pathlib import Path
 import psutil
 import pytest
 
+import computemesh
 from computemesh.exceptions import AuthenticationError, RequestRejectedError
 from computemesh.net.api_client import DriverClient, enroll
 from computemesh.security.certificates import Role
@@ -44,7 +47,8 @@ def block(release_file: str, started_file: str) -> int:
     return os.getpid()
 
 
-def test_new_driver_adopts_scheduler(cluster: MeshHarness):
+@pytest.mark.parametrize("stop_signal", [signal.SIGKILL, signal.SIGINT])
+def test_new_driver_adopts_scheduler(cluster: MeshHarness, stop_signal):
     cluster.start_nodes("desk")
     release_file, started_file = cluster.shared / "release", cluster.shared / "started"
     with cluster.dask_client() as client:
@@ -53,7 +57,7 @@ def test_new_driver_adopts_scheduler(cluster: MeshHarness):
         assert finished.result(timeout=30) == 3
         future = client.submit(block, str(release_file), str(started_file), pure=False)
         wait_for(started_file.exists, "the task to start")
-        cluster.stop("driver", signal.SIGKILL)
+        cluster.stop("driver", stop_signal)
         cluster.start_driver()
         cluster.wait_for_nodes("desk")
         release_file.touch()
@@ -63,7 +67,26 @@ def test_new_driver_adopts_scheduler(cluster: MeshHarness):
     assert worker.is_running()
     assert "adopted from the previous driver" in cluster.events("scheduler-started")[-1]["text"]
     assert cluster.stop("driver") == 0
-    wait_for(lambda: not scheduler.is_running(), "the scheduler to exit with the driver")
+    assert "1 scheduler on this machine will keep running" in cluster.log("driver")
+    assert "cluster admin-" in run_cli("down", "--yes", "--home", str(cluster.home)).stdout
+    assert not cluster.tree("driver")
+    cluster.start_driver()
+    assert not cluster.api.clusters()
+
+
+def test_down_lists_losses(cluster: MeshHarness):
+    cluster.start_nodes("desk")
+    with computemesh.connect(home=cluster.login("alice").directory.parent):
+        computemesh.map(abs, [-1], job="night")[0].result(90)
+    command = [sys.executable, "-m", "computemesh", "down", "--home", str(cluster.home)]
+    declined = subprocess.run(command, input="n\n", capture_output=True, text=True, check=False)
+    assert (declined.returncode, len(cluster.api.clusters())) == (1, 1)
+    assert "named job night of alice" in declined.stdout
+    assert run_cli("down", "--home", str(cluster.get_home("alice")), "--yes").returncode == 1
+    cluster.tree("driver")
+    subprocess.run(command, input="y\n", capture_output=True, text=True, check=True)
+    assert cluster.processes["driver"].wait(60) == 0
+    assert not cluster.tree("driver")
 
 
 def test_usage_exact_after_driver_crash(cluster: MeshHarness):
