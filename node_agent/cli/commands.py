@@ -10,7 +10,7 @@ import json
 from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -21,6 +21,10 @@ from computemesh.utils.cli_options import DEFAULT_HOME_HELP, home_option, with_h
 from computemesh.utils.formatting import format_count
 
 with_agent_home = home_option(f"Directory with the agent's credentials, policy and logs.  {DEFAULT_HOME_HELP}")
+if TYPE_CHECKING:
+    from computemesh.utils.services import ServiceDefinition
+
+with_driver = click.option("--driver", is_flag=True, help="Use the driver's service, from `mesh up --install-service`.")
 with_system = click.option(
     "--system", is_flag=True, help="Use the system-wide service instead of the per-user one. Requires root and systemd."
 )
@@ -246,7 +250,7 @@ def explain(home: Path | None) -> None:
 def service() -> None:
     """Manage the agent's background service.
 
-    The service starts the agent at boot or when you log in.
+    The service starts the agent at boot or when you log in. For a driver, see `mesh up --install-service`.
     """
 
 
@@ -266,24 +270,38 @@ def install_service(system: bool, home: Path | None) -> None:
 
 @service.command(name="uninstall")
 @with_system
+@with_driver
 @with_agent_home
-def uninstall_service(system: bool, home: Path | None) -> None:
-    """Stop and remove the service."""
-    from computemesh.node_agent.platforms.services import get_service, uninstall
+def uninstall_service(system: bool, driver: bool, home: Path | None) -> None:
+    """Stop and remove the service.
 
-    _, definition = get_service(home_directory(home), system=system)
-    click.echo("Removed the service." if uninstall(definition) else "The service is not installed.")
+    With --driver, the schedulers continue for a few minutes, so that the next driver can take them over. To end them,
+    run `mesh down` first.
+    """
+    from computemesh.utils.services import uninstall
+
+    removed = uninstall(_select_service(system, driver, home))
+    click.echo("Removed the service." if removed else "The service is not installed.")
 
 
 @service.command(name="status")
 @with_system
+@with_driver
 @with_agent_home
-def service_status(system: bool, home: Path | None) -> None:
+def service_status(system: bool, driver: bool, home: Path | None) -> None:
     """Show whether the service is installed and running."""
-    from computemesh.node_agent.platforms.services import get_service, get_status
+    from computemesh.utils.services import get_status
 
-    _, definition = get_service(home_directory(home), system=system)
-    click.echo(get_status(definition))
+    click.echo(get_status(_select_service(system, driver, home)))
+
+
+def _select_service(system: bool, driver: bool, home: Path | None) -> ServiceDefinition:
+    from computemesh.node_agent.platforms.services import get_service
+    from computemesh.utils.services import define_driver_unit
+
+    if system and driver:
+        raise click.UsageError("--system applies only to the agent. The driver's service is system-wide for root.")
+    return define_driver_unit() if driver else get_service(home_directory(home), system=system)[1]
 
 
 def _policy_path(home: Path | None) -> Path:

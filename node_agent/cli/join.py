@@ -43,7 +43,7 @@ from computemesh.node_agent.monitor.gpu import find_gpus
 from computemesh.node_agent.monitor.inventory import collect_node_info, get_core_speed, get_cpu_model
 from computemesh.node_agent.platforms.linux.cgroups import CgroupLimits, lowers_priority, probe_mechanism
 from computemesh.node_agent.platforms.processes import die_with_parent
-from computemesh.node_agent.platforms.services import get_default_service, install, list_services, uninstall
+from computemesh.node_agent.platforms.services import get_default_service, install, list_services
 from computemesh.node_agent.resources.capacity import Capacity, CpuShare, parse_cpu_share, parse_memory_limit
 from computemesh.node_agent.resources.sandbox import is_sandbox_acceptable, select_sandbox
 from computemesh.node_agent.status import open_status_line
@@ -60,6 +60,7 @@ from computemesh.security.credentials import (
     write_private,
 )
 from computemesh.utils.concurrency import LockHeldError, file_lock
+from computemesh.utils.services import uninstall
 
 logger = logging.getLogger("computemesh.node_agent")
 

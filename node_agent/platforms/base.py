@@ -161,18 +161,3 @@ class ServiceConfig:
 
         program = [self.launcher] if self.launcher else [self.python, "-m", "computemesh"]
         return [*program, "join", "--plain-logs", "--home", str(self.home), *log_level_arguments()]
-
-
-@dataclass(frozen=True, slots=True)
-class ServiceDefinition:
-    """The commands and the configuration file that manage a service."""
-
-    install: tuple[tuple[str, ...], ...]
-    uninstall: tuple[tuple[str, ...], ...]
-    status: tuple[str, ...]
-    file: Path | None = None
-    content: bytes = b""
-    reload: tuple[str, ...] = ()
-    """Runs after the file is removed."""
-    probe: tuple[str, ...] = ()
-    """Succeeds if the service manager is available."""

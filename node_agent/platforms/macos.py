@@ -14,10 +14,10 @@ from computemesh.node_agent.platforms.base import (
     Desktop,
     InputSource,
     ServiceConfig,
-    ServiceDefinition,
     make_terminal_source,
 )
 from computemesh.utils.errors import log_and_suppress
+from computemesh.utils.services import ServiceDefinition
 
 LABEL = "org.computemesh.agent"
 

@@ -3,30 +3,16 @@
 from __future__ import annotations
 
 import getpass
-import subprocess
 import sys
-from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from computemesh.exceptions import ConfigurationError, NotConnectedError
 from computemesh.node_agent.deploy.install import current_installation, is_root
 from computemesh.node_agent.platforms import macos, windows
-from computemesh.node_agent.platforms.base import ServiceConfig, ServiceDefinition
+from computemesh.node_agent.platforms.base import ServiceConfig
 from computemesh.node_agent.platforms.linux import systemd
-
-CommandRunner = Callable[[Sequence[str]], tuple[int, str]]  # The signature of `run_command`.
-
-
-def run_command(command: Sequence[str]) -> tuple[int, str]:
-    """Run a command, and return its exit code and output."""
-    try:
-        # schtasks writes in the console code page, which differs from the one that Python decodes with.
-        result = subprocess.run(
-            list(command), capture_output=True, text=True, errors="replace", check=False, timeout=60
-        )
-    except FileNotFoundError:
-        return 127, f"{command[0]} is not installed"  # a shell's exit code for a missing command
-    return result.returncode, (result.stdout + result.stderr).strip()
+from computemesh.utils import services
+from computemesh.utils.services import CommandRunner, ServiceDefinition, install_definition, run_command
 
 
 def define_service(service: ServiceConfig, platform: str, user_home: Path) -> ServiceDefinition:
@@ -50,47 +36,8 @@ def install(service: ServiceConfig, definition: ServiceDefinition, execute: Comm
             f"This machine has not joined a mesh (no credentials in {service.home}). "
             "`mesh join HOST --token … --ca … --install-service` joins and installs the service."
         )
-    if definition.file is not None:
-        try:
-            definition.file.parent.mkdir(parents=True, exist_ok=True)
-            definition.file.write_bytes(definition.content)
-        except OSError as error:
-            raise ConfigurationError(f"Cannot write {definition.file}: {error.strerror}. Run this as root.") from None
-    for command in definition.install:
-        code, output = execute(command)
-        if code:
-            uninstall(definition, execute)
-            message = f"`{' '.join(command)}` failed, so the service was not installed: {output or f'exit code {code}'}"
-            if "--user" in command and " bus" in output:
-                message += (
-                    "\nA per-user service needs a systemd user session. Log in directly instead of with su or sudo, "
-                    "or run `sudo mesh service install --system`. Without systemd, run `mesh join` in a terminal."
-                )
-            raise ConfigurationError(message)
-
-
-def uninstall(definition: ServiceDefinition, execute: CommandRunner = run_command) -> bool:
-    """Stop and remove the service. Return whether it was installed."""
-    succeeded = [execute(command)[0] == 0 for command in definition.uninstall]
-    had_file = definition.file is not None and definition.file.exists()
-    if definition.file is not None and had_file:
-        try:
-            definition.file.unlink()
-        except OSError as error:
-            raise ConfigurationError(f"Cannot remove {definition.file}: {error.strerror}. Run this as root.") from None
-    if definition.reload:
-        execute(definition.reload)
-    return had_file or any(succeeded)
-
-
-def get_status(definition: ServiceDefinition, execute: CommandRunner = run_command) -> str:
-    """Describe whether the service is installed and running."""
-    code, output = execute(definition.status)
-    installed = definition.file.exists() if definition.file is not None else code == 0
-    if not installed:
-        return "not installed"
-    detail = output.splitlines()[0] if output else f"code {code}"
-    return "running" if code == 0 else f"installed, not running ({detail})"
+    alternative = "run `sudo mesh service install --system`. Without systemd, run `mesh join` in a terminal."
+    install_definition(definition, alternative, execute)
 
 
 def get_service(home: Path, *, system: bool) -> tuple[ServiceConfig, ServiceDefinition]:
@@ -123,7 +70,7 @@ def get_default_service(home: Path, execute: CommandRunner = run_command) -> tup
 
 def uses_system_agent(home: Path) -> bool:
     """Return whether a system-wide agent is installed and this non-root user has no agent in `home`."""
-    unit = systemd.SYSTEM_UNITS / systemd.UNIT
+    unit = services.SYSTEM_UNITS / systemd.UNIT
     return not is_root() and not (home / "node" / "identity.json").exists() and unit.exists()
 
 

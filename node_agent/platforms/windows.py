@@ -14,9 +14,9 @@ from computemesh.node_agent.platforms.base import (
     InputSource,
     ProcessBackend,
     ServiceConfig,
-    ServiceDefinition,
     warn_on_failure,
 )
+from computemesh.utils.services import ServiceDefinition
 
 TASK = "ComputeMesh agent"
 NOTIFICATION_STATES = {

@@ -10,10 +10,10 @@ from types import SimpleNamespace
 import pytest
 
 from computemesh.kernel.serialization import modules as local_modules
-from computemesh.node_agent.platforms import services as service
 from computemesh.node_agent.resources.capacity import Capacity, CpuShare
 from computemesh.node_agent.resources.manager import make_environment
 from computemesh.utils import directories
+from computemesh.utils import services as service
 
 
 def run_python(code, **environment):

@@ -39,9 +39,9 @@ from computemesh.node_agent.migration.helper.settings import (
     socket_path,
     user_directory,
 )
-from computemesh.node_agent.platforms import services
 from computemesh.node_agent.platforms.linux import systemd
 from computemesh.security.credentials import write_private
+from computemesh.utils import services
 
 UNIT_NAME = "computemesh-migration.service"
 TASK_UIDS = range(DEFAULT_TASK_UID, 65534)  # 65534 is "nobody".
@@ -76,7 +76,7 @@ def install_service(
     key: str,
     echo: Callable[[str], None],
     execute: services.CommandRunner = services.run_command,
-    unit_directory: Path = systemd.SYSTEM_UNITS,
+    unit_directory: Path = services.SYSTEM_UNITS,
 ) -> None:
     """Install or update the service, and start it if systemd is running.
 
@@ -134,7 +134,7 @@ def install_service(
 
 
 def uninstall_service(
-    execute: services.CommandRunner = services.run_command, unit_directory: Path = systemd.SYSTEM_UNITS
+    execute: services.CommandRunner = services.run_command, unit_directory: Path = services.SYSTEM_UNITS
 ) -> None:
     """Stop the service and remove everything that `install_service` created."""
     if (unit_directory / UNIT_NAME).exists():

@@ -4,25 +4,15 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from computemesh.node_agent.platforms.base import ServiceConfig, ServiceDefinition
+from computemesh.node_agent.platforms.base import ServiceConfig
+from computemesh.utils.services import ServiceDefinition, define_unit, format_unit_command
 
 UNIT = "computemesh-agent.service"
-SYSTEM_UNITS = Path("/etc/systemd/system")
 
 
 def define_service(service: ServiceConfig, user_home: Path) -> ServiceDefinition:
     """Define a system or user unit."""
-    control = ("systemctl",) if service.system else ("systemctl", "--user")
-    directory = SYSTEM_UNITS if service.system else user_home / ".config" / "systemd" / "user"
-    return ServiceDefinition(
-        file=directory / UNIT,
-        content=render_unit(service).encode(),
-        install=((*control, "daemon-reload"), (*control, "enable", "--now", UNIT)),
-        uninstall=((*control, "disable", "--now", UNIT),),
-        reload=(*control, "daemon-reload"),
-        status=(*control, "is-active", UNIT),
-        probe=(*control, "show-environment"),
-    )
+    return define_unit(UNIT, render_unit(service), service.system, user_home)
 
 
 def render_unit(service: ServiceConfig) -> str:
@@ -30,7 +20,7 @@ def render_unit(service: ServiceConfig) -> str:
     # The runtime directory holds `control_server.SHARED_SOCKET`.
     user = f"User={service.user}\nRuntimeDirectory=computemesh\n" if service.system else ""
     target = "multi-user.target" if service.system else "default.target"
-    command = " ".join(map(_quote, service.command))
+    command = format_unit_command(service.command)
     return (
         "[Unit]\n"
         "Description=ComputeMesh node agent\n"
@@ -50,9 +40,3 @@ def render_unit(service: ServiceConfig) -> str:
         "[Install]\n"
         f"WantedBy={target}\n"
     )
-
-
-def _quote(word: str) -> str:
-    """Escape a command-line argument as described in systemd.service(5)."""
-    escaped = word.replace("\\", "\\\\").replace('"', '\\"').replace("%", "%%").replace("$", "$$")
-    return f'"{escaped}"' if escaped != word or " " in word else word

@@ -107,7 +107,7 @@ def test_check_admin_policy(tmp_path: Path) -> None:
 @pytest.mark.parametrize("arguments", [["leave"], ["policy", "set", "idle-after", "1 min"], ["policy", "show"]])
 def test_system_agent_requires_sudo(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, arguments: list[str]) -> None:
     (tmp_path / systemd.UNIT).touch()
-    monkeypatch.setattr(systemd, "SYSTEM_UNITS", tmp_path)
+    monkeypatch.setattr("computemesh.utils.services.SYSTEM_UNITS", tmp_path)
     monkeypatch.setattr(services, "is_root", lambda: False)
     result = CliRunner().invoke(commands, [*arguments, "--home", str(tmp_path / "home")])
     assert "Run the command with `sudo`" in str(result.exception)

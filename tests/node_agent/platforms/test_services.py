@@ -12,9 +12,10 @@ import pytest
 
 from computemesh.exceptions import ConfigurationError, NotConnectedError
 from computemesh.node_agent.control_server import SHARED_SOCKET
-from computemesh.node_agent.platforms.base import ServiceConfig, ServiceDefinition
+from computemesh.node_agent.platforms.base import ServiceConfig
 from computemesh.node_agent.platforms.linux.systemd import render_unit
-from computemesh.node_agent.platforms.services import define_service, get_status, install, uninstall
+from computemesh.node_agent.platforms.services import define_service, install
+from computemesh.utils.services import ServiceDefinition, get_status, uninstall
 
 
 class FakeRunner:
