@@ -206,6 +206,8 @@ def failures(count: int, as_json: bool, home: Path | None) -> None:
     type=click.Path(dir_okay=False, path_type=Path),
     help="Become another driver of a mesh, with the file from `mesh drivers add`.",
 )
+@click.option("--install-service", is_flag=True, help="Run the driver as a systemd service with these options.")
+@click.option("--no-token", is_flag=True, help="Do not create a token, and print no join command.")
 @with_home
 @with_log_level
 def up(
@@ -221,6 +223,8 @@ def up(
     election: str | None,
     storage: str | None,
     bundle: Path | None,
+    install_service: bool,
+    no_token: bool,
     home: Path | None,
 ) -> None:
     """Start the driver.
@@ -265,7 +269,11 @@ def up(
     )
     if tailscale:
         listen = use_tailscale(listen)
-    if schedulers := run(listen, lambda driver: _print_welcome(driver, listen.home), _print_leader):
+    if install_service:
+        from computemesh.driver.cli import service
+
+        service.install_service(listen)
+    elif schedulers := run(listen, lambda driver: _print_welcome(driver, listen.home, no_token), _print_leader):
         seconds = config.get_seconds("driver.scheduler-orphan-timeout")
         click.echo(
             f"The driver has stopped. {format_count(schedulers, 'scheduler')} on this machine will keep running for up "
@@ -316,13 +324,15 @@ def _warn_if_unsandboxed(sandbox: SchedulerSandbox) -> None:
         )
 
 
-def _print_welcome(driver: Driver, home: Path) -> None:
+def _print_welcome(driver: Driver, home: Path, no_token: bool) -> None:
     _warn_if_unsandboxed(driver.clusters.sandbox)
-    token = driver.auth.create_token(Role.NODE, _parse_lifetime(None), uses=1, name="", networks=(), pools=())["token"]
     address, pin = driver.identity.driver, driver.auth.settings.authority.pin
     node_count = len(driver.events.state.nodes)
     click.secho("The mesh is up", bold=True, nl=False)
     click.echo(f" at {address}, {format_count(node_count, 'node')} known. Files and logs: {home}\n")
+    if no_token:
+        return
+    token = driver.auth.create_token(Role.NODE, _parse_lifetime(None), uses=1, name="", networks=(), pools=())["token"]
     click.echo("Join a machine with this single-use command (run `mesh token create` for more):\n")
     click.secho(f"  mesh join {address} --token {token} --ca {pin}\n", fg="green")
     click.echo("Or, if ComputeMesh is not installed yet:\n")
