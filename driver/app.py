@@ -26,6 +26,7 @@ from computemesh._version import __version__
 from computemesh.driver.api.server import ApiServer
 from computemesh.driver.auth.ca import ensure_identity, open_authority
 from computemesh.driver.auth.lockout import LockoutPolicy
+from computemesh.driver.auth.rotation import AuthorityFollower
 from computemesh.driver.auth.secret import open_secret
 from computemesh.driver.auth.service import AuthConfig, LocalIdentity
 from computemesh.driver.clusters.host import LocalHost
@@ -220,9 +221,11 @@ async def serve(
             stack.push_async_callback(asyncio.to_thread, elector.close)
         if listen.storage:
             open_storage(directory, listen.storage, open_secret(directory).identifier, create=is_new)
+        issue_identities = partial(_issue_identities, listen, local.record.address)
         callbacks = ProcessCallbacks(
             lambda own, term: create_driver(listen, datetime.datetime.now(datetime.UTC), own, term),
             partial(_renew_identities, listen, local.record.address),
+            AuthorityFollower(directory, elector.store, issue_identities).update if elector else None,
             ready,
             lambda leader: following(leader, local.host.sandboxes.template),
         )
@@ -234,7 +237,7 @@ async def serve(
         if elector is None or is_new:  # No other driver can have the keys of a new mesh.
             await process.lead()
         else:
-            _issue_identities(listen, local.record.address)
+            issue_identities()
         identity = load_identity(directory)
         # Browsers and new nodes have no client certificate.
         process.servers.append(ApiServer(process.api, identity.server_context(optional=True), networks))

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -45,6 +45,8 @@ class ProcessCallbacks:
     """Starts a term and loads the services. The number is the term that the store must have, if any."""
     renew_identities: Callable[[bool], Identity]
     """See `Follower`."""
+    update_authority: Callable[[], Awaitable[None]] | None
+    """Copies a rotated CA from a shared state store. Called regularly while this driver is not the leader."""
     on_leading: Callable[[Driver], None]
     """Called if this driver's first role is that of the leader."""
     on_following: Callable[[str], None]
@@ -156,7 +158,7 @@ class DriverProcess:
                 await stack.enter_async_context(self._peer_server.listen())
                 loop = asyncio.get_running_loop()
                 self._elector.start(lambda: loop.call_soon_threadsafe(self._changed.set))
-                jobs.append(self._follow(self._elector))
+                jobs += [self._follow(self._elector), repeat(ROLE_CHECK_INTERVAL, self._update_authority)]
             for job in jobs:
                 stack.callback(asyncio.create_task(job).cancel)
             while not self._stop.is_set():
@@ -222,6 +224,11 @@ class DriverProcess:
                 except Exception:
                     logger.exception("A heartbeat to the leader failed")
             await asyncio.sleep(HEARTBEAT_INTERVAL / 4)
+
+    async def _update_authority(self) -> None:
+        if self.driver is None and self._callbacks.update_authority is not None:
+            with contextlib.suppress(StoreUnavailableError):  # The elector logs an outage.
+                await self._callbacks.update_authority()
 
     def _handle_heartbeat(self, heartbeat: DriverHeartbeat) -> HeartbeatResponse:
         if self.driver is None:

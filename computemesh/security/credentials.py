@@ -103,7 +103,9 @@ class Identity:
         return now > start + (end - start) / 2 or self.has_previous_issuer()
 
     def has_previous_issuer(self) -> bool:
-        """Return whether a CA rotation is in progress, and the certificate is not yet from the new CA."""
+        """Return whether the certificate must be replaced because the CA was rotated."""
+        if self.role is Role.DRIVER:  # It keeps the old CA until the retirement.
+            return False
         bundle = split_certificates(self.authority.read_bytes())
         return len(bundle) > 1 and not is_issued_by(self.certificate.read_bytes(), bundle[0])
 

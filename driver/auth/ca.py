@@ -55,6 +55,8 @@ class SignedCertificate:
     serial: int
     expires: float
     """Seconds since the epoch."""
+    generation: int
+    """The number of the CA that has signed it."""
 
     @property
     def digest(self) -> str:
@@ -95,9 +97,8 @@ class KeyRing:
 
     @property
     def generation(self) -> int:
-        """The number of the newest CA, from its name. The first CA of a mesh has the number 1."""
-        match = re.search(r"\d+$", self.pairs[0][1].subject.rfc4514_string())
-        return int(match[0]) if match else 1
+        """The number of the newest CA. The first CA of a mesh has the number 1."""
+        return _parse_generation(self.pairs[0][1])
 
     @property
     def is_rotating(self) -> bool:
@@ -138,10 +139,6 @@ class CertificateAuthority:
         """Return the CA that signs for `role`. Drivers keep the old CA, which is the only one that all members know."""
         return self.ring.pairs[-1 if role is Role.DRIVER else 0]
 
-    def get_generation(self, role: Role) -> int:
-        """Return the number of the CA that signs for `role`."""
-        return self.ring.generation - (role is Role.DRIVER and self.ring.is_rotating)
-
     def issue(
         self,
         request: bytes,
@@ -153,7 +150,8 @@ class CertificateAuthority:
     ) -> SignedCertificate:
         """Sign a certificate signing request. Raise `AuthenticationError` if it is invalid."""
         signed = sign(self.get_issuer(role), request, role, name, addresses, now, lifetime)
-        return SignedCertificate(certificate_pem(signed), signed.serial_number, signed.not_valid_after_utc.timestamp())
+        expires = signed.not_valid_after_utc.timestamp()
+        return SignedCertificate(certificate_pem(signed), signed.serial_number, expires, _parse_generation(signed))
 
     def install(self, ring: KeyRing) -> None:
         """Replace the CAs, and delete all other keys. After each step, every stored certificate has its key."""
@@ -196,7 +194,14 @@ def describe_certificate(identity: Identity) -> tuple[int, CertificateInfo]:
     pem = identity.certificate.read_bytes()
     certificate = x509.load_pem_x509_certificate(pem)
     expires = certificate.not_valid_after_utc.timestamp()
-    return certificate.serial_number, CertificateInfo(identity.role, identity.name, expires, certificate_digest(pem))
+    digest, generation = certificate_digest(pem), _parse_generation(certificate)
+    return certificate.serial_number, CertificateInfo(identity.role, identity.name, expires, digest, generation)
+
+
+def _parse_generation(certificate: x509.Certificate) -> int:
+    """Return the number of the CA that has signed `certificate`, which is the end of the CA's name."""
+    match = re.search(r"\d+$", certificate.issuer.rfc4514_string())
+    return int(match[0]) if match else 1
 
 
 def ensure_identity(

@@ -6,15 +6,17 @@ journal follow that row, so an interrupted step completes at the next start.
 
 from __future__ import annotations
 
+import asyncio
 import datetime
 import time
 from collections import defaultdict
-from collections.abc import Collection
+from collections.abc import Callable, Collection
+from pathlib import Path
 
 import sqlalchemy as sa
 
-from computemesh.driver.auth.ca import CertificateAuthority, KeyRing
-from computemesh.driver.auth.secret import MeshSecret
+from computemesh.driver.auth.ca import CertificateAuthority, KeyRing, open_authority
+from computemesh.driver.auth.secret import MeshSecret, open_secret
 from computemesh.driver.auth.service import AuthService
 from computemesh.driver.state import schema
 from computemesh.driver.state.caller import get_caller
@@ -43,12 +45,36 @@ def load_newer_ring(store: StateStore, secret: MeshSecret, version: int) -> KeyR
         ) from None
 
 
+class AuthorityFollower:
+    """Copies new CAs from the shared state store to a driver that is not the leader.
+
+    `directory` is the driver's directory. `issue_identities` updates this machine's certificates from its files.
+    """
+
+    def __init__(self, directory: Path, store: StateStore, issue_identities: Callable[[], None]) -> None:
+        self._directory, self._store, self._issue_identities = directory, store, issue_identities
+        self._version = 0
+        """The version that was completely applied. The first update also finishes one that a crash interrupted."""
+
+    async def update(self) -> None:
+        """Install the stored CAs, if they have changed."""
+        ring = await asyncio.to_thread(load_newer_ring, self._store, open_secret(self._directory), self._version)
+        if ring is None:
+            return
+        # The files are read only now, because this driver may have become the leader during the query.
+        authority = open_authority(self._directory, datetime.datetime.now(datetime.UTC))
+        if ring.version >= authority.ring.version:
+            authority.install(ring)
+            self._issue_identities()
+        self._version = ring.version
+
+
 def find_pending(state: ClusterState, generation: int, now: float) -> tuple[PendingMember, ...]:
     """Return the members that use a valid certificate from a CA before `generation`. Drivers replace their own."""
     expiries: dict[tuple[Role, str], list[float]] = defaultdict(list)
     for serial, issued in state.certificates.items():
         valid = issued.expires > now and serial not in state.revoked_serials
-        if valid and issued.in_use and issued.generation < generation and issued.role is not Role.DRIVER:
+        if valid and issued.tracked and issued.generation < generation and issued.role is not Role.DRIVER:
             expiries[issued.role, issued.name].append(issued.expires)
     return tuple(PendingMember(role, name, len(times), max(times)) for (role, name), times in sorted(expiries.items()))
 

@@ -130,7 +130,7 @@ class AuthService:
         self._check_token_use(address)
         csr = create_csr(generate_key(), "browser").decode()
         request = EnrollmentRequest(token, csr, self._clock(), self._versions, roles=(Role.USER, Role.ADMIN))
-        admission, signed = self._admit(request, address, in_use=False)
+        admission, signed = self._admit(request, address, tracked=False)
         return Peer(admission.role, admission.name, signed.serial, signed.digest), signed.expires - self._clock()
 
     def redeem_login_secret(self, secret: str, address: str) -> str:
@@ -164,7 +164,7 @@ class AuthService:
                 self.settings.authority, local.directory, role, name, local.driver_address, local.hosts, now, valid
             )
             if signed is not None:
-                self._record_certificate(signed, role, name, "on the driver's machine", previous)
+                self._record_certificate(signed, role, name, "on the driver's machine", previous, tracked=False)
                 renewed.append(role)
         return renewed
 
@@ -175,6 +175,7 @@ class AuthService:
                 "certificate-issued",
                 f"Issued a certificate to the admin on the machine of driver {driver}",
                 serial=str(serial), role=Role.ADMIN, name=LOCAL_ADMIN, expires=issued.expires, digest=issued.digest,
+                generation=issued.generation, tracked=False,
             )  # fmt: skip
         return serial not in self._state.revoked_serials
 
@@ -250,7 +251,7 @@ class AuthService:
             self._record("address-locked-out", text, address=group, duration=policy.duration)
 
     def _admit(
-        self, request: EnrollmentRequest, address: str, in_use: bool = True
+        self, request: EnrollmentRequest, address: str, tracked: bool = True
     ) -> tuple[Admission, SignedCertificate]:
         max_skew = self.settings.max_clock_skew
         try:
@@ -265,7 +266,7 @@ class AuthService:
         set_caller(Caller(name, address))  # The token has authenticated the request.
         with self._transaction():
             self._record("token-used", f"Token {token.identifier} was used by {name}", identifier=token.identifier)
-            self._record_certificate(signed, role, name, f"at {address}", "" if in_use else signed.digest)
+            self._record_certificate(signed, role, name, f"at {address}", tracked=tracked)
             if role is Role.NODE:
                 text = f"{name} joined from {address}"
                 self._record("node-enrolled", text, name, address=address, pools=token.pools)
@@ -283,16 +284,16 @@ class AuthService:
             raise RequestRejectedError(str(error)) from None
 
     def _record_certificate(
-        self, signed: SignedCertificate, role: Role, name: str, context: str, discarded: str
+        self, signed: SignedCertificate, role: Role, name: str, context: str, replaces: str = "", tracked: bool = True
     ) -> None:
-        """Record a new certificate. `discarded` is the digest of a certificate whose key is deleted now, if any."""
+        """Record a new certificate. `replaces` is the previous one's digest. See `CertificateInfo` for `tracked`."""
         subject = f"the {role}" if name == role else f"{role} {name}"
         self._record(
             "certificate-issued",
             f"Issued a certificate to {subject} {context}",
             name if role is Role.NODE else "",
             serial=str(signed.serial), role=role, name=name, expires=signed.expires, digest=signed.digest,
-            generation=self.settings.authority.get_generation(role), discarded=discarded,
+            generation=signed.generation, replaces=replaces, tracked=tracked,
         )  # fmt: skip
 
     def _verify_session_peer(self, peer: Peer) -> Peer:

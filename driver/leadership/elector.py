@@ -66,7 +66,7 @@ class Elector:
     """
 
     def __init__(self, election: Election, store: StateStore, candidate: str, lease: float) -> None:
-        self._election, self._store, self._candidate, self.lease = election, store, candidate, lease
+        self._election, self.store, self._candidate, self.lease = election, store, candidate, lease
         self.status = ElectionStatus()
         self._abstain_until = -math.inf
         self._alive_at = time.monotonic()
@@ -100,16 +100,16 @@ class Elector:
             with log_and_suppress(ComputeMeshError):
                 self._election.resign()
         self._election.close()
-        self._store.close()
+        self.store.close()
 
     def run_round(self) -> None:
         """Acquire, renew, release or observe the lease once, and update `status`. This blocks."""
         start = time.monotonic()
         try:
             # If the term were read later, a process that had lost the lease in between could start the next one.
-            term = self._store.read_term()
+            term = self.store.read_term()
             willing = start >= self._abstain_until and start - self._alive_at < MAX_STALL
-            if willing and (self.status.elected or self._store.is_compatible()):
+            if willing and (self.status.elected or self.store.is_compatible()):
                 holder = self._election.campaign()
             else:
                 if self.status.elected:

@@ -100,8 +100,11 @@ class CertificateInfo:
     """See `certificate_digest`. A certificate without a digest is rejected."""
     generation: int = 1
     """The number of the CA that issued it. Each rotation creates the next one."""
-    in_use: bool = True
-    """False if its holder has renewed it, or never had its key."""
+    tracked: bool = True
+    """Whether its holder must connect to replace it after a rotation.
+
+    False if it was renewed, if it only backs a browser session, or if a driver maintains it on its own machine.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -309,14 +312,15 @@ class ClusterState:
             record.data["expires"],
             record.data.get("digest", ""),
             record.data.get("generation", 1),
+            record.data.get("tracked", True),
         )
         # A name without a valid certificate can pass to another person.
         self._drop_api_keys(lambda key: key.user == issued.name and self.get_role(key.user, record.time) is None)
         self.certificates = {serial: old for serial, old in self.certificates.items() if old.expires > record.time}
         self.certificates[int(record.data["serial"])] = issued
         for serial, old in self.certificates.items():
-            if old.digest == record.data.get("discarded"):
-                self.certificates[serial] = replace(old, in_use=False)
+            if old.digest == record.data.get("replaces"):
+                self.certificates[serial] = replace(old, tracked=False)
 
     def _on_ca_rotated(self, record: JournalRecord) -> None:
         self.authority_version = record.data["version"]
@@ -327,7 +331,7 @@ class ClusterState:
         # Browser sessions use no key, and need only the entry.
         sessions = {session.peer.serial for session in self.sessions.values() if session.expires > record.time}
         self.certificates = {
-            serial: issued if issued.generation >= record.data["generation"] else replace(issued, in_use=False)
+            serial: issued if issued.generation >= record.data["generation"] else replace(issued, tracked=False)
             for serial, issued in self.certificates.items()
             if issued.generation >= record.data["generation"] or serial in sessions
         }

@@ -275,7 +275,7 @@ def test_crash_of_driver(mesh, monkeypatch, count):
             if version == 1:
                 mesh.rotation.rotate()
             else:
-                mesh.rotation.retire(["admin"])  # A crash can keep a replaced certificate of this name listed.
+                mesh.rotation.retire([])
         mesh.close()
         mesh.start()
         assert mesh.authority.ring.version == mesh.events.state.authority_version == version
