@@ -114,3 +114,13 @@ def test_bad_candidates_skipped():
         try_candidates(["offline", "foreign"], request, "announces itself")
     with pytest.raises(DriverUnreachableError, match="No driver of this mesh announces itself. Specify its address"):
         try_candidates([], request, "announces itself")
+
+
+@pytest.mark.e2e
+async def test_mdns_follows_new_ca():
+    old, new = "sha256:" + "d" * 64, "sha256:" + "e" * 64
+    pins = [old]
+    async with announce("127.0.0.1", 8990, lambda: pins[-1], "127.0.0.1"):
+        assert await asyncio.to_thread(mdns_drivers, old, 30.0, ["127.0.0.1"]) == ["127.0.0.1:8990"]
+        pins.append(new)
+        assert await asyncio.to_thread(mdns_drivers, new, 30.0, ["127.0.0.1"]) == ["127.0.0.1:8990"]
