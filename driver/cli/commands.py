@@ -17,6 +17,7 @@ import click
 
 from computemesh.driver.cli.api_keys import api_keys
 from computemesh.driver.cli.audit import audit
+from computemesh.driver.cli.backup import backup, restore, state
 from computemesh.driver.cli.ca import ca as ca_group
 from computemesh.driver.cli.clusters import clusters
 from computemesh.driver.cli.connection import connect, connect_as_admin
@@ -51,7 +52,9 @@ MIGRATION_TIMEOUT = 920.0
 with_cluster = click.option("--cluster", default="", metavar="ID", help="The task's cluster.  [default: search all]")
 
 
-@click.group(commands=[api_keys, audit, ca_group, clusters, down, drain, drivers, env, label, quota])
+@click.group(
+    commands=[api_keys, audit, backup, ca_group, clusters, down, drain, drivers, env, label, quota, restore, state]
+)
 def commands() -> None:
     """Start, query and administer the driver."""
 
@@ -288,19 +291,20 @@ def up(
 def recover(names: tuple[str, ...], yes: bool, home: Path | None) -> None:
     """Recover from a lost, damaged or restored journal.
 
-    Run this on the driver's machine while the driver is stopped. It lists the nodes and users that keep their access,
+    Run this on the driver's machine while all drivers are stopped. It lists the nodes and users that keep their access,
     and asks for confirmation. All others need a new token.
     """
-    from computemesh.driver.app import lock_home
+    from computemesh.driver.app import load_listen_config, lock_home
     from computemesh.driver.state.recovery import apply_recovery, plan_recovery
 
     directory = home_directory(home)
     with lock_home(directory):
-        plan = plan_recovery(directory, names)
+        url = listen.state if (listen := load_listen_config(directory)) else ""
+        plan = plan_recovery(directory, names, url)
         click.echo(plan.describe())
         if not yes:
             click.confirm("Continue?", abort=True)
-        apply_recovery(directory, plan)
+        apply_recovery(directory, plan, url)
     click.echo("The journal is recovered. Start the driver with `mesh up`.")
 
 

@@ -41,7 +41,7 @@ def unusable_journal_error(path: Path | str, reason: object) -> UnusableJournalE
     """Return the error for a journal that the driver must not start with."""
     return UnusableJournalError(
         f"The journal {path} cannot be used ({reason}). Starting with it could undo revocations. "
-        "Restore your newest backup if you have one, then run `mesh recover`."
+        "Run `mesh restore` with your newest backup if you have one, or else `mesh recover`."
     )
 
 

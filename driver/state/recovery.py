@@ -155,8 +155,8 @@ class RecoveryPlan:
         return "\n".join(lines)
 
 
-def plan_recovery(home: Path, revoke: Collection[str] = ()) -> RecoveryPlan:
-    """Return the plan to recover the journal in `home` and to revoke the names in `revoke`.
+def plan_recovery(home: Path, revoke: Collection[str] = (), url: str = "") -> RecoveryPlan:
+    """Return the plan to recover the journal in `home` or at `url`, and to revoke the names in `revoke`.
 
     Raises
     ------
@@ -166,9 +166,13 @@ def plan_recovery(home: Path, revoke: Collection[str] = ()) -> RecoveryPlan:
     if not has_authority(home):
         raise ConfigurationError(f"{home / 'driver'} has no CA. Restore it from a backup, or use another --home.")
     try:
-        with closing(StateStore(home / JOURNAL_FILE)) as store:
+        with closing(StateStore(url or home / JOURNAL_FILE, migrate=not url)) as store:
+            if url:
+                check_home(home, store)
             state = Journal(store).replay(ClusterState())
     except UnusableJournalError:  # An incompatible journal is intact, and another version can still use it.
+        if url:
+            raise ConfigurationError("The journal is damaged. Run `mesh restore` with an empty database.") from None
         return RecoveryPlan(unreadable=True)
     if unknown := set(revoke) - {issued.name for issued in state.certificates.values()} - set(state.nodes):
         raise ConfigurationError(
@@ -191,7 +195,7 @@ def plan_recovery(home: Path, revoke: Collection[str] = ()) -> RecoveryPlan:
     )
 
 
-def apply_recovery(home: Path, plan: RecoveryPlan) -> None:
+def apply_recovery(home: Path, plan: RecoveryPlan, url: str = "", command: str = "mesh recover") -> None:
     """Apply `plan`. The head file is written last, so the driver refuses to start after an interrupted recovery.
 
     Raises
@@ -205,22 +209,22 @@ def apply_recovery(home: Path, plan: RecoveryPlan) -> None:
             archive = Path(tempfile.mkdtemp(prefix="damaged-journal-", dir=home / "driver"))
             for file in list(home.glob(f"{JOURNAL_FILE}*")):
                 file.rename(archive / file.name)
-        with closing(StateStore(home / JOURNAL_FILE)) as store:
+        with closing(StateStore(url or home / JOURNAL_FILE)) as store:
             store.start_term()
             journal = Journal(store)
             events = EventLog(journal)
             with events.transaction():
-                _record_plan(events, plan)
+                _record_plan(events, plan, command)
             journal.reset_head(home / HEAD_FILE)
     except (OSError, SQLAlchemyError, StoreUnavailableError) as error:
         raise ConfigurationError(
-            f"Cannot write to {home} ({get_cause(error)}). Fix this and run `mesh recover` again."
+            f"Cannot write to {home} ({get_cause(error)}). Fix this and run `{command}` again."
         ) from None
 
 
-def _record_plan(events: EventLog, plan: RecoveryPlan) -> None:
+def _record_plan(events: EventLog, plan: RecoveryPlan, command: str) -> None:
     def record(kind: str, text: str, node: str = "", **data: object) -> None:
-        events.record(kind, f"{text} by `mesh recover`", node, actor=LOCAL_ADMIN, **data)
+        events.record(kind, f"{text} by `{command}`", node, actor=LOCAL_ADMIN, **data)
 
     record(
         "certificates-revoked", "Certificates were revoked", serials=[str(serial) for serial in plan.revoked_serials]

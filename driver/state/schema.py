@@ -11,6 +11,8 @@ from sqlalchemy import BigInteger, Boolean, Column, Double, Index, MetaData, Str
 
 REVISION = "0010"
 """The Alembic revision that these tables correspond to."""
+MOVED = "moved"
+"""Replaces the revision in a database that ``mesh state move`` has left."""
 
 Integer = BigInteger().with_variant(sa.Integer, "sqlite")
 """An integer with 64 bits in both databases."""

@@ -175,7 +175,7 @@ class Storage:
         return filesystem, root
 
 
-def open_storage(directory: Path, url: str, mesh: str, create: bool) -> Storage:
+def open_storage(directory: Path, url: str, mesh: str, create: bool, exclusive: bool = False) -> Storage:
     """Check that this driver can use `url`, and return it. This blocks.
 
     Parameters
@@ -187,6 +187,8 @@ def open_storage(directory: Path, url: str, mesh: str, create: bool) -> Storage:
     create : bool
         Whether to claim a location that no mesh uses. Set it only for a new mesh, because the location lacks the files
         of an existing one.
+    exclusive : bool
+        Whether to refuse a location that `mesh` already uses.
 
     Raises
     ------
@@ -207,6 +209,8 @@ def open_storage(directory: Path, url: str, mesh: str, create: bool) -> Storage:
             storage.write(MARKER, f"{mesh}\n".encode())
         elif owner != mesh:
             raise ConfigurationError(f"The file store {storage} belongs to another mesh. Use another --storage.")
+        elif exclusive:
+            raise ConfigurationError(f"The file store {storage} is not empty. Use a new path for --storage.")
         storage.write(probe := f"probe.{secrets.token_hex(8)}", b"probe")
         storage.delete(probe)
     except StoreUnavailableError as error:

@@ -23,6 +23,7 @@ from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 
 from computemesh.driver.state import schema
 from computemesh.driver.state.errors import (
+    IncompatibleSchemaError,
     NotLeaderError,
     StoreUnavailableError,
     UnknownOutcomeError,
@@ -69,6 +70,8 @@ class StateStore:
     location : Path or str
         A SQLite file or a ``postgresql://`` URL. A file is created or migrated at once, and the caller must hold the
         lock on the home directory. PostgreSQL is only changed by `start_term`, and may be unavailable at this time.
+    migrate : bool
+        If false, the database must have this version's schema. The caller then needs no lock.
 
     Raises
     ------
@@ -87,7 +90,7 @@ class StateStore:
     ...     connection.execute(schema.last_samples.delete())
     """
 
-    def __init__(self, location: Path | str) -> None:
+    def __init__(self, location: Path | str, migrate: bool = True) -> None:
         self.path: Path | None = None
         """The SQLite file."""
         self.database: Database | None = None
@@ -110,8 +113,12 @@ class StateStore:
         self._read_failure = self._write_failure = ""
         self._stop_probe: threading.Event | None = None
         self._warned_at = -_WARNING_INTERVAL
+        self._may_migrate = migrate
         try:
             self._open_file(self.path) if self.path else self._check_server()
+            if not migrate:
+                with self.read() as connection:
+                    self._check_current(_read_revision(connection))
         except BaseException:
             self.close()
             raise
@@ -381,6 +388,8 @@ class StateStore:
             raise unusable_journal_error(path, get_cause(error)) from None
 
     def _prepare_file(self, connection: sa.Connection, path: Path) -> None:
+        if not self._may_migrate:
+            self._check_current(_read_revision(connection))
         if not sa.inspect(connection).get_table_names():
             _create_schema(connection)
             return
@@ -393,6 +402,13 @@ class StateStore:
         # SQLite's integrity check does not detect a corrupted column name.
         for table in schema.metadata.tables.values():
             connection.execute(sa.select(table).limit(0)).close()
+
+    def _check_current(self, revision: str | None) -> None:
+        if revision != schema.REVISION:
+            raise IncompatibleSchemaError(
+                f"The database {self.name} has the schema version {revision}, not {schema.REVISION}. Use the version "
+                "of ComputeMesh that last ran as the leader."
+            )
 
     def _migrate(self, connection: sa.Connection, revision: str | None) -> None:
         from computemesh.driver.state.migrations import upgrade
@@ -420,6 +436,11 @@ def _read_revision(connection: sa.Connection) -> str | None:
     if not sa.inspect(connection).has_table(schema.alembic_version.name):
         return None
     revision: str = connection.execute(sa.select(schema.alembic_version)).scalar_one()
+    if revision == schema.MOVED:
+        raise ConfigurationError(
+            "`mesh state move` has moved the mesh out of this database, which is now outdated. Pass the new --state "
+            "and --storage to `mesh up`."
+        )
     return revision
 
 

@@ -1,0 +1,1 @@
+"""Backs up a mesh, restores it, and moves it to another database or file store."""
