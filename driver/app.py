@@ -220,7 +220,7 @@ async def serve(
         if (elector := _create_elector(listen, local.record, is_new)) is not None:
             stack.push_async_callback(asyncio.to_thread, elector.close)
         if listen.storage:
-            open_storage(directory, listen.storage, open_secret(directory).identifier, create=is_new)
+            _check_storage(listen, is_new)
         issue_identities = partial(_issue_identities, listen, local.record.address)
         callbacks = ProcessCallbacks(
             lambda own, term: create_driver(listen, datetime.datetime.now(datetime.UTC), own, term),
@@ -305,6 +305,16 @@ def _create_elector(listen: ListenConfig, record: DriverRecord, is_new: bool) ->
             raise
         logger.warning("%s", error)
     return Elector(election, store, candidate, lease)
+
+
+def _check_storage(listen: ListenConfig, is_new: bool) -> None:
+    directory = listen.home / "driver"
+    try:
+        open_storage(directory, listen.storage, open_secret(directory).identifier, create=is_new)
+    except StoreUnavailableError as error:
+        if is_new or (saved := load_listen_config(listen.home)) is None or saved.storage != listen.storage:
+            raise
+        logger.warning("%s", error)  # Running clusters need no files.
 
 
 def _list_identities(listen: ListenConfig, address: str) -> tuple[LocalIdentity, LocalIdentity]:

@@ -123,6 +123,9 @@ def _read_keys(directory: Path) -> dict[str, bytes]:
 
 @contextmanager
 def _write_atomically(path: Path) -> Iterator[IO[bytes]]:
+    if path.exists() and not path.is_file():
+        raise ConfigurationError(f"{path} is not a regular file. Name a file for the backup.")
+    path = path.resolve()
     descriptor, name = tempfile.mkstemp(prefix=f".{path.name}.", dir=path.parent)  # with mode 0600
     try:
         with os.fdopen(descriptor, "wb") as file:

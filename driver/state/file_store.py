@@ -24,7 +24,7 @@ import sqlalchemy as sa
 
 from computemesh import config
 from computemesh.driver.state import schema
-from computemesh.driver.state.errors import DamagedFileError, NotLeaderError
+from computemesh.driver.state.errors import DamagedFileError, NotLeaderError, StoreUnavailableError, UnknownOutcomeError
 from computemesh.driver.state.storage import CHUNK_SIZE, Storage, get_digest
 from computemesh.driver.state.store import DELETE_BATCH_SIZE, StateStore
 from computemesh.exceptions import ComputeMeshError, RequestRejectedError
@@ -232,7 +232,11 @@ class UserFileStore:
         await _run(self._storage, partial(upload.flush, last=True))
         upload.keep, file = True, _File(upload.name, upload.received, time.time())
         row = {"name": file.name, "size": file.size, "created_at": file.used_at}
-        await asyncio.to_thread(self._write, sa.insert(schema.files).values(row))
+        try:
+            await asyncio.to_thread(self._write, sa.insert(schema.files).values(row))
+        except StoreUnavailableError as error:
+            upload.keep = isinstance(error, UnknownOutcomeError)
+            raise
         self._add(file)  # `collect` deletes a file that this replaces.
 
     def prune(self, user: str, unused_since: float) -> None:

@@ -48,6 +48,8 @@ class Storage:
 
     def create(self, name: str) -> BinaryIO:
         """Open a new object. Write it inside `translate_errors`, and then call `finish`."""
+        if name != MARKER:
+            self._check_marker()
         with self.translate_errors():
             if self.path is None:
                 filesystem, path = self._locate(name)
@@ -55,8 +57,6 @@ class Storage:
                     filesystem.makedirs(path.rpartition("/")[0], exist_ok=True)
                 remote: BinaryIO = filesystem.open(path, "wb")
                 return remote
-            if name != MARKER:
-                self._check_marker()
             for parent in reversed(Path(name).parents):
                 if not (directory := self.path / parent).exists():
                     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -193,7 +193,9 @@ def open_storage(directory: Path, url: str, mesh: str, create: bool, exclusive: 
     Raises
     ------
     ConfigurationError
-        If `url` is invalid, lacks its fsspec backend, is not writable, or does not belong to `mesh`.
+        If `url` is invalid, lacks its fsspec backend, or does not belong to `mesh`.
+    StoreUnavailableError
+        If `url` is unreachable or not writable.
     """
     storage = Storage(directory, url)
     if not url:
@@ -214,7 +216,7 @@ def open_storage(directory: Path, url: str, mesh: str, create: bool, exclusive: 
         storage.write(probe := f"probe.{secrets.token_hex(8)}", b"probe")
         storage.delete(probe)
     except StoreUnavailableError as error:
-        raise ConfigurationError(
+        raise StoreUnavailableError(
             f"Cannot write to the file store {storage} ({error.__cause__ or error}). Check --storage, its permissions "
             "and its credentials."
         ) from None

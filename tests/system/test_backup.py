@@ -9,7 +9,7 @@ from io import BytesIO
 
 import pytest
 
-from computemesh.exceptions import RequestRejectedError
+from computemesh.exceptions import AuthenticationError, RequestRejectedError
 from computemesh.models.credits import CreditAccount
 from computemesh.net.transfer import download_file, upload_file
 from computemesh.storage.content import hash_content
@@ -58,6 +58,10 @@ def mesh(tmp_path):
         yield mesh
 
 
+def read_file(path):
+    return path.read_bytes()
+
+
 def run(mesh, *arguments):
     result = run_cli(*map(str, arguments), "--home", str(mesh.home), timeout=120)
     assert result.returncode == 0, result.stderr
@@ -96,12 +100,14 @@ def test_restore_of_a_busy_mesh(mesh, tmp_path, ftp, request, target):
     for transfer in User(mesh.api.identity).list_transfers(count=1000):
         balances.update({transfer.source: -transfer.amount, transfer.destination: transfer.amount})
     assert (balances["ada"], balances["ada/reserved"]) == (60, 0)
-    with pytest.raises(RequestRejectedError):
+    with pytest.raises(AuthenticationError, match="revoked"):
         eve.list_jobs()
     assert not (mesh.home / "driver" / "job-files").exists()
 
+    with mesh.dask_client(ada.driver.identity) as client:
+        assert client.submit(abs, -1).result() == 1
+
     (tmp_path / "ftp" / "mesh").rename(tmp_path / "ftp" / "away")
-    (tmp_path / "ftp" / "mesh").touch()
     with pytest.raises(RequestRejectedError, match=r"cannot use its file store ftp://mesh:\*\*\*@") as error:
         upload_file(ada.driver.identity, f"/v1/job-files/{hash_content(b'new')}", BytesIO(b"new"), 3)
     assert error.value.status == 503
@@ -124,3 +130,16 @@ def test_work_continues_across_moves(mesh, postgres, tmp_path):
         (mesh.shared / "go").touch()
         assert future.result(timeout=60) == str(mesh.shared / "go")
         assert mesh.scheduler_process() == scheduler
+
+
+@pytest.mark.e2e
+def test_schedulers_cannot_see_the_file_store(tmp_path):
+    with new_cluster(tmp_path) as mesh:
+        (mesh.shared / "data").touch()
+        mesh.start_driver("--storage", str(mesh.shared / "files"))
+        (mesh.shared / "files").chmod(0o755)  # The sandbox must hide it even from the driver's own user ID.
+        (mesh.shared / "files" / "computemesh.id").chmod(0o644)
+        with mesh.dask_client(mesh.login("ada")) as client:
+            assert client.run_on_scheduler(read_file, mesh.shared / "data") == b""
+            with pytest.raises((FileNotFoundError, PermissionError)):
+                client.run_on_scheduler(read_file, mesh.shared / "files" / "computemesh.id")

@@ -14,6 +14,7 @@ import pytest
 from computemesh.driver.environments.wheels import WheelStore
 from computemesh.driver.state import file_store
 from computemesh.driver.state.errors import DamagedFileError, NotLeaderError, StoreUnavailableError
+from computemesh.driver.state.migrations import create_database
 from computemesh.driver.state.storage import CHUNK_SIZE, MARKER, Storage, open_storage
 from computemesh.driver.state.store import StateStore
 from computemesh.exceptions import ConfigurationError, RequestRejectedError
@@ -66,7 +67,7 @@ async def test_limit_counts_files_of_earlier_leaders(storage, elect):
         assert [leader.contains("ada", digest) for digest in digests] == [False, True, True]
 
 
-async def test_former_leader_changes_nothing(elect):
+async def test_former_leader_changes_nothing(storage, elect):
     old = elect()
     first = await old.put("ada", b"first")
     new = elect()
@@ -75,6 +76,7 @@ async def test_former_leader_changes_nothing(elect):
     await old.collect()
     with pytest.raises(NotLeaderError):
         await old.put("ada", b"third")
+    await async_wait_for(lambda: len(storage.list()) == 2, "the deletion of the rejected upload")
     assert [await new.read("ada", digest) for digest in (first, second)] == [b"first", b"second"]
 
 
@@ -145,6 +147,18 @@ async def test_storage_that_hangs(storage, elect, monkeypatch):
     assert not elect().contains("ada", hash_content(b"data"))
 
 
+async def test_files_of_an_earlier_version_are_kept(tmp_path):
+    file = tmp_path / "wheels" / hash_content(b"ada")[:32] / hash_content(b"data")
+    file.parent.mkdir(parents=True)
+    file.write_bytes(b"data")
+    with create_database(tmp_path / "state.sqlite", "0004"):
+        pass
+    with closing(StateStore(tmp_path / "state.sqlite")) as store:
+        store.start_term()
+        await (files := WheelStore(Storage(tmp_path), store)).collect()
+        assert await files.read("ada", file.name) == b"data"
+
+
 @pytest.mark.parametrize(
     ("url", "create", "message"),
     [
@@ -160,5 +174,5 @@ async def test_storage_that_hangs(storage, elect, monkeypatch):
 )
 def test_unusable_url(tmp_path, url, create, message):
     open_storage(tmp_path, str(tmp_path / "other"), "other", create=True)
-    with pytest.raises(ConfigurationError, match=message):
+    with pytest.raises((ConfigurationError, StoreUnavailableError), match=message):
         open_storage(tmp_path, url.format(tmp_path), "mesh", create)
