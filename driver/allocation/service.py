@@ -427,7 +427,8 @@ class AllocationService:
                 self._sent[node] = message
 
     def _configure(self, cluster: Cluster, node: str, allocation: Allocation) -> None:
-        if not (host := self._connections.get_driver_host(node)):
+        # A newer leader may have revoked the node, and a later certificate would be accepted again.
+        if self._clusters.context.hosts.lease_expired or not (host := self._connections.get_driver_host(node)):
             return
         record = cluster.record
         message = ConfigureAllocation(

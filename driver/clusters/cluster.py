@@ -82,6 +82,10 @@ class HostDirectory(Protocol):
         """Whether the mesh can have other drivers."""
 
     @property
+    def lease_expired(self) -> bool:
+        """Whether another driver may have become the leader."""
+
+    @property
     def own(self) -> LocalHost:
         """The leader's scheduler host."""
 

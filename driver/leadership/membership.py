@@ -59,7 +59,7 @@ class DriverService:
         self._listening_since = self._checked_at = clock()
         """Since when this driver could receive heartbeats without interruption."""
         self._offline: set[str] = set()
-        self._lease_expired = False
+        self.lease_expired = False
         self._remote_hosts: dict[str, RemoteHost] = {}
         self._register(local.record)
 
@@ -82,12 +82,12 @@ class DriverService:
         """Return the message that tells an agent about the drivers, or None if there can be no others."""
         if not self.shared:
             return None
-        return DriversUpdate(addresses=tuple(sorted(self.records)), lease_expired=self._lease_expired)
+        return DriversUpdate(addresses=tuple(sorted(self.records)), lease_expired=self.lease_expired)
 
     def set_lease_expired(self, expired: bool) -> None:
         """Tell the agents whether another driver may have become the leader."""
-        if expired != self._lease_expired:
-            self._lease_expired = expired
+        if expired != self.lease_expired:
+            self.lease_expired = expired
             self._announce()
 
     def describe(self) -> list[DriverInfo]:
@@ -131,7 +131,7 @@ class DriverService:
 
     def is_lost(self, address: str) -> bool:
         """See `HostDirectory.is_lost`."""
-        return address not in self.records or (address in self._offline and not self._lease_expired)
+        return address not in self.records or (address in self._offline and not self.lease_expired)
 
     def handle_heartbeat(self, heartbeat: DriverHeartbeat) -> HeartbeatResponse:
         """Record a follower's report, and return its instructions."""
@@ -149,7 +149,7 @@ class DriverService:
             term=self._events.term,
             addresses=tuple(sorted(self.records)),
             # A leader without a lease may not know the latest assignments.
-            stale_clusters=() if self._lease_expired else tuple(set(heartbeat.clusters) - assigned),
+            stale_clusters=() if self.lease_expired else tuple(set(heartbeat.clusters) - assigned),
             admin_revoked=not accepted,
         )
 
@@ -157,7 +157,7 @@ class DriverService:
         """Mark the followers as offline that have sent no heartbeat for ``driver.failover-timeout``."""
         now = self._clock()
         # Followers cannot find the leader without the election, and a stalled process reads no heartbeats.
-        if self._lease_expired or now - self._checked_at > RESPONSIVE_AGE:
+        if self.lease_expired or now - self._checked_at > RESPONSIVE_AGE:
             self._listening_since = now
         self._checked_at = now
         for address in self.records.keys() - self._offline - {self.own_address}:

@@ -172,6 +172,17 @@ async def test_too_many_added_packages_are_reported(driver):
     assert updates.cancel()
 
 
+async def test_no_certificates_without_lease(driver):
+    join(driver, "desk")
+    cluster = await start(driver)
+    allocation = cluster.allocations["desk"]
+    cluster.reconfigure()
+    for expired in True, False:
+        driver.drivers.set_lease_expired(expired)
+        await driver.allocations.run_round()
+        assert (allocation.configured_at < 0) == expired
+
+
 async def test_failed_stop_changes_nothing(driver, monkeypatch):
     cluster = await start(driver)
     with monkeypatch.context() as patch:
