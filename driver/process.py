@@ -17,6 +17,7 @@ from computemesh.driver.clusters.service import CHECK_INTERVAL
 from computemesh.driver.core import Driver, repeat
 from computemesh.driver.dashboard.endpoint import DashboardEndpoint
 from computemesh.driver.leadership.client import PeerClient
+from computemesh.driver.leadership.credentials import PeerCredentials
 from computemesh.driver.leadership.elector import Elector
 from computemesh.driver.leadership.follower import Follower
 from computemesh.driver.leadership.membership import HEARTBEAT_INTERVAL, LocalDriver
@@ -25,8 +26,7 @@ from computemesh.driver.leadership.server import PeerCallbacks, PeerServer
 from computemesh.driver.routes import create_api_application, create_dashboard_application
 from computemesh.driver.state.errors import NotLeaderError, StoreUnavailableError
 from computemesh.exceptions import ComputeMeshError
-from computemesh.security.certificates import Role
-from computemesh.security.credentials import Identity, load_identity
+from computemesh.security.credentials import Identity
 
 logger = logging.getLogger(__name__)
 
@@ -89,18 +89,10 @@ class DriverProcess:
         self.browser_api = Gateway(self.get_readiness, dashboard.port if dashboard else None)
         self._changed = asyncio.Event()
         self._announced = self._stepping_down = False
-        self._peer_server = PeerServer(
-            local.host,
-            PeerCallbacks(
-                lambda: load_identity(directory).server_context([Role.DRIVER]),
-                self._handle_heartbeat,
-                self._changed.set,
-                stop.set,
-            ),
-        )
-        peers = PeerClient(
-            lambda: load_identity(directory).client_context([Role.DRIVER]), self._peer_server.observe_term
-        )
+        credentials = PeerCredentials(directory)
+        handlers = PeerCallbacks(self._handle_heartbeat, self._changed.set, stop.set)
+        self._peer_server = PeerServer(local.host, credentials, handlers)
+        peers = PeerClient(credentials, self._peer_server.observe_term)
         self._local = replace(local, peers=peers if elector else None, step_down=self._step_down, shut_down=stop.set)
         self._follower = Follower(local, peers, callbacks.renew_identities)
 

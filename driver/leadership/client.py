@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import ssl
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass
 from functools import partial
@@ -13,6 +12,7 @@ from typing import Literal
 
 from computemesh.driver.clusters.host import HostUnreachableError, LineHandler, SchedulerExit, SchedulerStartError
 from computemesh.driver.clusters.process import SchedulerSockets
+from computemesh.driver.leadership.credentials import PeerCredentials
 from computemesh.driver.leadership.protocol import (
     MAX_LINE_SIZE,
     SERVER_NAME,
@@ -40,6 +40,7 @@ from computemesh.utils.errors import log_and_suppress
 
 CONNECT_TIMEOUT = 3.0  # seconds
 TUNNEL_CHUNK_SIZE = 2**18
+CALL_ERRORS = OSError, EOFError, asyncio.LimitOverrunError, ComputeMeshError
 
 Stream = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
@@ -48,8 +49,7 @@ Stream = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 class PeerClient:
     """Makes calls to other drivers."""
 
-    create_context: Callable[[], ssl.SSLContext]
-    """Returns a TLS context that accepts only drivers."""
+    credentials: PeerCredentials
     observe_term: Callable[[int], bool]
     """Receives the terms that other drivers report. Returns whether a term is the latest known one."""
 
@@ -75,18 +75,19 @@ class PeerClient:
     @contextlib.asynccontextmanager
     async def connect(self, router: str, request: Request) -> AsyncIterator[Stream]:
         """Open a connection and send `request`."""
-        try:
-            async with asyncio.timeout(CONNECT_TIMEOUT):
-                reader, writer = await asyncio.open_connection(
-                    *parse_address(router), ssl=self.create_context(), server_hostname=SERVER_NAME, limit=MAX_LINE_SIZE
-                )
-        except (OSError, ComputeMeshError) as error:
-            raise _unreachable_error(router, error) from None
-        try:
+        with contextlib.ExitStack() as stack:
+            try:
+                async with asyncio.timeout(CONNECT_TIMEOUT):
+                    context = self.credentials.create_context(server=False)
+                    reader, writer = await asyncio.open_connection(
+                        *parse_address(router), ssl=context, server_hostname=SERVER_NAME, limit=MAX_LINE_SIZE
+                    )
+                    stack.callback(writer.transport.abort)
+                    await self.credentials.authenticate(reader, writer)
+            except CALL_ERRORS as error:
+                raise _unreachable_error(router, error) from None
             writer.write(encode(request) + b"\n")
             yield reader, writer
-        finally:
-            writer.transport.abort()
 
     async def read_response(
         self,
@@ -100,7 +101,7 @@ class PeerClient:
             try:
                 async with asyncio.timeout(SILENCE_TIMEOUT):
                     reply = decode_known(await reader.readuntil(), Reply)
-            except (OSError, EOFError, asyncio.LimitOverrunError, ComputeMeshError) as error:
+            except CALL_ERRORS as error:
                 raise _unreachable_error(router, error) from None
             match reply:
                 case Output():

@@ -1,8 +1,8 @@
 """The calls between drivers.
 
 Each call is one connection with mutual TLS to the callee's scheduler port, where the router passes `SERVER_NAME` to the
-driver itself. The caller sends one request. The callee sends any number of `Output`, `Running` and `KeepAlive`
-messages, and then one response. Each message is one line of JSON.
+driver itself. After `PeerCredentials.authenticate`, the caller sends one request. The callee sends any number of
+`Output`, `Running` and `KeepAlive` messages, and then one response. Each message is one line of JSON.
 """
 
 from __future__ import annotations

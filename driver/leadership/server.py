@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import logging
 import socket
-import ssl
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass
 
@@ -14,7 +13,8 @@ from tornado.netutil import bind_unix_socket
 
 from computemesh.driver.clusters.host import LocalHost, SchedulerStartError
 from computemesh.driver.clusters.router import get_connections_socket
-from computemesh.driver.leadership.client import Stream, splice
+from computemesh.driver.leadership.client import CALL_ERRORS, Stream, splice
+from computemesh.driver.leadership.credentials import PeerCredentials
 from computemesh.driver.leadership.protocol import (
     KEEPALIVE_INTERVAL,
     MAX_LINE_SIZE,
@@ -52,8 +52,6 @@ MAX_UNSENT_OUTPUT = 2**20
 class PeerCallbacks:
     """The functions through which a `PeerServer` reaches its driver."""
 
-    create_context: Callable[[], ssl.SSLContext]
-    """Returns a TLS context that accepts only drivers."""
     handle_heartbeat: Callable[[DriverHeartbeat], HeartbeatResponse]
     """Raises `ComputeMeshError` unless this driver is the leader."""
     on_new_term: Callable[[], None]
@@ -69,9 +67,9 @@ class PeerServer:
         The latest term that this driver knows.
     """
 
-    def __init__(self, host: LocalHost, callbacks: PeerCallbacks) -> None:
+    def __init__(self, host: LocalHost, credentials: PeerCredentials, callbacks: PeerCallbacks) -> None:
         self.term = 0
-        self._host, self._callbacks = host, callbacks
+        self._host, self._credentials, self._callbacks = host, credentials, callbacks
         self._calls: dict[asyncio.Task[None], HostCommand | None] = {}
 
     def observe_term(self, term: int) -> bool:
@@ -112,15 +110,17 @@ class PeerServer:
             with contextlib.ExitStack() as stack:
                 stack.callback(connection.close)
                 async with asyncio.timeout(SILENCE_TIMEOUT):
+                    context = self._credentials.create_context(server=True)
                     transport, protocol = await loop.connect_accepted_socket(
-                        lambda: asyncio.StreamReaderProtocol(reader), connection, ssl=self._callbacks.create_context()
+                        lambda: asyncio.StreamReaderProtocol(reader), connection, ssl=context
                     )
                     stack.pop_all()  # The transport owns the socket now.
                     writer = asyncio.StreamWriter(transport, protocol, reader, loop)
                     stack.callback(writer.close)
+                    await self._credentials.authenticate(reader, writer)
                     request = decode(await reader.readuntil(), Request)
                 await self._respond(request, (reader, writer))
-        except (OSError, EOFError, asyncio.LimitOverrunError, ComputeMeshError) as error:
+        except CALL_ERRORS as error:
             logger.debug("A call from another driver failed: %s", error)
 
     async def _respond(self, request: Request, stream: Stream) -> None:

@@ -210,7 +210,8 @@ async def test_removed_node_is_forgotten(driver):
 
 async def test_stopping_scheduler_has_memory_limit(driver, monkeypatch):
     host, exited = driver.drivers.own, asyncio.Event()
-    process = AsyncMock(state=Mock(pid=7, work="/"), stderr=None, wait=exited.wait, kill=Mock(side_effect=exited.set))
+    state = Mock(pid=7, work="/", layer=host.sandboxes.template.layer)
+    process = AsyncMock(state=state, stderr=None, wait=exited.wait, kill=Mock(side_effect=exited.set))
     monkeypatch.setattr("computemesh.driver.clusters.host.SchedulerProcess.find", lambda _file: process)
     monkeypatch.setattr("computemesh.driver.clusters.host.find_violations", lambda *_: {7: "too much memory"})
     (host.directory / "alice-1").mkdir()

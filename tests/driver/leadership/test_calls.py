@@ -4,6 +4,7 @@ import asyncio
 import datetime
 import socket
 import tempfile
+from contextlib import suppress
 from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
@@ -11,12 +12,15 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from computemesh.driver.auth.ca import ensure_identity, open_authority
+from computemesh.driver.auth.secret import SECRET_FILE, open_secret
 from computemesh.driver.clusters import router
 from computemesh.driver.clusters.host import HostUnreachableError, SchedulerExit
 from computemesh.driver.clusters.process import SchedulerSockets
 from computemesh.driver.leadership.client import PeerClient, RemoteHost
-from computemesh.driver.leadership.server import PeerCallbacks, PeerServer
+from computemesh.driver.leadership.credentials import PeerCredentials
+from computemesh.driver.leadership.server import PeerServer
 from computemesh.environments.builder import EnvironmentBuildError
+from computemesh.exceptions import AuthenticationError
 from computemesh.models.environment import EnvironmentSpec
 from computemesh.security.certificates import Role
 
@@ -25,29 +29,37 @@ from computemesh.security.certificates import Role
 async def follower(tmp_path):
     now = datetime.datetime.now(datetime.UTC)
     authority = open_authority(tmp_path, now)
-    identities = {
-        role: ensure_identity(authority, tmp_path / role, role, role, "a:1", (), now)[0]
-        for role in (Role.DRIVER, Role.ADMIN)
-    }
+    secret = open_secret(tmp_path).key
+    for name, role in ("driver", Role.DRIVER), ("admin", Role.ADMIN), ("thief", Role.DRIVER):
+        ensure_identity(authority, tmp_path / name, role, role, "a:1", (), now)
+        (tmp_path / name / SECRET_FILE).write_bytes(bytes(32) if name == "thief" else secret)
     with tempfile.TemporaryDirectory() as name, socket.create_server(("127.0.0.1", 0)) as listener:
         sockets, terms = Path(name), []
         host = AsyncMock(sockets=sockets, get_sockets=lambda cluster: SchedulerSockets(sockets, cluster))
-        callbacks = PeerCallbacks(lambda: identities[Role.DRIVER].server_context([Role.DRIVER]), Mock(), Mock(), Mock())
+        server = PeerServer(host, PeerCredentials(tmp_path / "driver"), Mock())
 
-        def connect(term, role=Role.DRIVER):
-            peers = PeerClient(lambda: identities[role].client_context([Role.DRIVER]), terms.append)
+        def connect(term, name="driver"):
+            peers = PeerClient(PeerCredentials(tmp_path / name), terms.append)
             return RemoteHost(peers, f"127.0.0.1:{listener.getsockname()[1]}", term, sockets / str(term))
 
         routing = asyncio.create_task(router.serve(listener, sockets))
-        async with PeerServer(host, callbacks).listen():
+        async with server.listen():
             yield SimpleNamespace(host=host, connect=connect, terms=terms)
         routing.cancel()
         await asyncio.wait({routing})
 
 
-async def test_only_drivers_can_call(follower):
+@pytest.mark.parametrize("caller", ["admin", "thief"])
+async def test_only_drivers_can_call(follower, caller, monkeypatch):
+    authenticate = PeerCredentials.authenticate
+
+    async def skip_own_check(credentials, reader, writer):
+        with suppress(*[AuthenticationError] * (credentials.directory.name == caller)):
+            await authenticate(credentials, reader, writer)
+
+    monkeypatch.setattr(PeerCredentials, "authenticate", skip_own_check)
     with pytest.raises(HostUnreachableError):
-        await follower.connect(1, Role.ADMIN).remove("alice-1", graceful=False)
+        await follower.connect(1, caller).remove("alice-1", graceful=False)
     follower.host.remove.assert_not_called()
 
 
