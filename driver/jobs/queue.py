@@ -51,15 +51,20 @@ _UPDATE_JOB = (
 )
 _INSERT_LOG = job_logs.insert()
 _IS_PENDING = (_tasks.job == sa.bindparam("job_id"), _tasks.state == TaskState.PENDING)
-_SELECT_COST = sa.select(sa.func.max(_tasks.cost)).where(*_IS_PENDING, _tasks.cost <= sa.bindparam("max_cost"))
+# PostgreSQL has no statistics for a new job. With `max` or an equal cost, it would read all of the job's tasks.
+_IS_AFFORDABLE = (*_IS_PENDING, _tasks.cost <= sa.bindparam("max_cost"))
+_SELECT_COST = sa.select(_tasks.cost).where(*_IS_AFFORDABLE).order_by(_tasks.cost.desc()).limit(1)
 _SELECT_NEXT = (
     sa.select(_tasks.position, _tasks.cost, _tasks.attempts, _tasks.payload, _tasks.inputs)
-    .where(*_IS_PENDING, _tasks.cost == _SELECT_COST.correlate(None).scalar_subquery())
-    .order_by(_tasks.position)
+    .where(*_IS_AFFORDABLE, _tasks.cost >= _SELECT_COST.correlate(None).scalar_subquery())
+    .order_by(_tasks.cost, _tasks.position)
     .limit(1)
 )
 _SELECT_COSTS = sa.select(
-    *(sa.select(bound(_tasks.cost)).where(*_IS_PENDING).scalar_subquery() for bound in (sa.func.min, sa.func.max))
+    *(
+        sa.select(_tasks.cost).where(*_IS_PENDING).order_by(order).limit(1).scalar_subquery()
+        for order in (_tasks.cost.asc(), _tasks.cost.desc())
+    )
 )
 
 
