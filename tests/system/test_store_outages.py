@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import subprocess
+import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from functools import partial
@@ -37,6 +38,15 @@ def between(start: Callable[[], object], end: Callable[[], object]) -> Iterator[
         end()
 
 
+@contextmanager
+def restart_after(outage: Outage, server: PostgresServer) -> Iterator[None]:
+    """PostgreSQL exits if it cannot extend its log."""
+    with outage():
+        yield
+    server.kill()
+    server.start()
+
+
 def mount_small_disk(stack: ExitStack, directory: Path, size: str) -> Outage:
     """Mount a file system, and return a context in which it is full."""
     directory.mkdir(parents=True, exist_ok=True)
@@ -51,12 +61,17 @@ def mount_small_disk(stack: ExitStack, directory: Path, size: str) -> Outage:
     return partial(between, fill, (directory / "filler").unlink)
 
 
-@pytest.fixture(params=["sqlite-full", "killed", "suspended", "partitioned"])
+@pytest.fixture(params=["sqlite-full", "postgresql-full", "killed", "suspended", "partitioned"])
 def setup(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[tuple[MeshHarness, Outage]]:
     with ExitStack() as stack:
         options: tuple[str, ...] = ()
         if request.param == "sqlite-full":
             outage = mount_small_disk(stack, tmp_path / "driver", "64m")
+        elif request.param == "postgresql-full":
+            disk = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+            outage = mount_small_disk(stack, disk, "128m")
+            server = stack.enter_context(PostgresServer(parent=disk))
+            options, outage = ("--state", server.url), partial(restart_after, outage, server)
         elif request.param == "partitioned":
             namespace = stack.enter_context(virtual_network()).add_switch()
             # The link stays up, so packets are dropped without an error.
@@ -109,7 +124,7 @@ def test_work_continues(setup: tuple[MeshHarness, Outage]) -> None:
         assert held.result() == 3
         job, accepted = start_job(mesh, ada), []
         with outage():
-            # A full disk has room for a few more writes in SQLite's log.
+            # A full disk has room for a few more writes in the database's files.
             with pytest.raises(DriverError, match="database") as caught:  # noqa: PT012
                 for number in range(2000):
                     accepted.append(ada.shell("true", key=f"key-{number}"))

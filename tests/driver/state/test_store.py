@@ -7,6 +7,7 @@ import sys
 import zlib
 from contextlib import closing
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import sqlalchemy as sa
@@ -15,12 +16,15 @@ from alembic.migration import MigrationContext
 from alembic.script import ScriptDirectory
 
 from computemesh.driver.accounting.usage import Usage, UsageStore
+from computemesh.driver.catalog.service import CatalogService
 from computemesh.driver.state import migrations, schema
 from computemesh.driver.state.errors import IncompatibleSchemaError, NotLeaderError, UnusableJournalError
 from computemesh.driver.state.event_log import EventLog
 from computemesh.driver.state.model import ClusterState
 from computemesh.driver.state.recovery import HEAD_FILE, JOURNAL_FILE, open_journal, plan_recovery
+from computemesh.driver.state.storage import Storage
 from computemesh.driver.state.store import StateStore, upsert
+from computemesh.models.catalog import AllowRequest, ChangeRequest
 from computemesh.models.node import NodeInfo, Sample
 
 OLD_JOURNAL = """
@@ -201,3 +205,16 @@ def test_failed_migration_is_rolled_back(old_home):
     (old_home / "driver" / "usage.sqlite").unlink()
     with closing(EventLog(open_journal(old_home))) as events:
         assert list(events.state.nodes) == ["desk"]
+
+
+async def test_catalog_is_stored(store, tmp_path):
+    def open_catalog():
+        nodes = Mock(get_all=list, cached=[])
+        return CatalogService(store, Storage(tmp_path), nodes, Mock(), Mock(), Mock())
+
+    with store.write() as connection:
+        upsert(connection, schema.models, [{"name": "m", "entry": '{"name": "m"}'}])
+    await open_catalog().allow(AllowRequest(name="m", context=1024))
+    assert open_catalog().catalog.entries["m"].context == 1024
+    await open_catalog().remove(ChangeRequest(name="m"))
+    assert not open_catalog().catalog.entries
