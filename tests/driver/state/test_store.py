@@ -210,7 +210,7 @@ def test_failed_migration_is_rolled_back(old_home):
 async def test_catalog_is_stored(store, tmp_path):
     def open_catalog():
         nodes = Mock(get_all=list, cached=[])
-        return CatalogService(store, Storage(tmp_path), nodes, Mock(), Mock(), Mock())
+        return CatalogService(store, Storage(tmp_path), nodes, Mock(state=ClusterState()), Mock(), Mock())
 
     with store.write() as connection:
         upsert(connection, schema.models, [{"name": "m", "entry": '{"name": "m"}'}])
