@@ -113,6 +113,8 @@ def test_no_server_errors(mesh):
 
     for result in schema.get_all_operations():
         operation = result.ok()
+        if operation.path in ("/v1/shutdown", "/v1/step-down"):  # These would end the test.
+            continue
         cases = [operation.as_strategy(generation_mode=mode) for mode in GenerationMode]
         cases.append(operation.as_strategy().map(use_existing_names))
         settings = hypothesis.settings(
