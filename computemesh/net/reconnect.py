@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import ssl
 import time
 import uuid
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
 from distributed.comm import Comm
 
-from computemesh.net.resumable import RESET_GRACE_PERIOD, ResumableComm
+from computemesh.net.resumable import ResumableComm
 from computemesh.protocol.dask_extensions import RESUME_OP
 
 logger = logging.getLogger(__name__)
@@ -34,15 +34,30 @@ class ReconnectState:
     """Asks the driver why the scheduler will not return. The result is empty if it may return. This can block."""
     interrupted: set[ResumableComm] = field(default_factory=set)
     """The connections that are waiting for a transport."""
+    get_env_vars: Callable[[], object] = lambda: None
+    """Returns the `computemesh.runtime.env_vars.EnvVars` for a new scheduler, or None if there are none."""
+    grace_period: float = 0.0
+    """Seconds to wait for a scheduler, as reported by the last one."""
+
+    async def explain_loss(self, elapsed: float) -> str:
+        """Return why to give up on a scheduler that has been unreachable for `elapsed` seconds, or an empty string."""
+        reason = await asyncio.to_thread(self.explain_stop)
+        if not reason and elapsed > self.grace_period:
+            reason = (
+                f"The scheduler was unreachable for more than {self.grace_period:g} s (clusters.client-grace-period)."
+            )
+        return reason and f"{reason} {RESUBMIT}"
 
 
 class _ClientComm(ResumableComm):
-    def __init__(self, address: str, deserialize: bool) -> None:
+    def __init__(self, address: str, deserialize: bool, expected_scheduler: str) -> None:
         super().__init__("tls://unconnected:0", address, deserialize)
         self.id = uuid.uuid4().hex
         self.attempts = 0
         self.scheduler_id = ""
         """Empty until the scheduler has accepted the connection."""
+        self.expected_scheduler = expected_scheduler
+        """A call must not reach a new scheduler before the client has restored its state there."""
         self.dialing: asyncio.Task[None] | None = None
 
     @property
@@ -61,12 +76,12 @@ class Reconnector:
     def __init__(self, state: ReconnectState) -> None:
         self._state = state
         self._tasks: dict[_ClientComm, asyncio.Task[None]] = {}
-        self._grace_period = 0.0  # The scheduler reports it.
+        self._scheduler_id = ""
         self._retrying = asyncio.Lock()
 
     async def open(self, address: str, deserialize: bool, connect: Connect) -> Comm:
         """Return a new connection. Only the first one fails if the scheduler is unreachable. Later ones wait."""
-        comm, accepted = _ClientComm(address, deserialize), None
+        comm, accepted = _ClientComm(address, deserialize, self._scheduler_id), None
         if all(other.closed() for other in self._tasks):
             accepted = transport, response = await self._request(comm, connect)
             if response is None:  # The scheduler runs a version of ComputeMesh without resumable connections.
@@ -94,11 +109,12 @@ class Reconnector:
             while not comm.closed() and (accepted := accepted or await self._dial(comm, connect)):
                 (transport, response), accepted = accepted, None
                 self._state.interrupted.discard(comm)
-                if response["error"]:
+                self._set_scheduler(response.get("scheduler", self._scheduler_id), comm)
+                if response["error"] or comm.closed():
                     transport.abort()
                     comm.abort(f"{response['error']} {RESUBMIT}")
                     return
-                comm.scheduler_id, self._grace_period = response["scheduler"], response["grace_period"]
+                comm.scheduler_id, self._state.grace_period = response["scheduler"], response["grace_period"]
                 await comm.serve(transport, response["received"])
                 if not comm.closed():
                     logger.info("Lost a connection to the scheduler at %s. Reconnecting.", comm.peer_address)
@@ -110,43 +126,29 @@ class Reconnector:
             self._state.interrupted.discard(comm)
             del self._tasks[comm]
 
+    def _set_scheduler(self, scheduler_id: str, comm: _ClientComm) -> None:
+        """End the connections that belong to another scheduler than the one that has answered `comm`."""
+        self._scheduler_id, comm.expected_scheduler = scheduler_id, comm.expected_scheduler or scheduler_id
+        for other in list(self._tasks):
+            if other.expected_scheduler not in ("", scheduler_id) and not other.closed():
+                other.replaced = True
+                other.abort("The scheduler was restarted.")
+
     async def _dial(self, comm: _ClientComm, connect: Connect) -> tuple[Comm, Any] | None:
         """Repeat `_request` until the scheduler responds. Return None after giving up."""
-        start, only_refused = time.monotonic(), bool(comm.scheduler_id) and comm.was_responsive
-        comm.dialing = asyncio.current_task()
+        start, comm.dialing = time.monotonic(), asyncio.current_task()
         try:
             while True:
-                try:
+                with suppress(OSError):
                     async with asyncio.timeout(ATTEMPT_TIMEOUT):
                         return await self._request(comm, connect)
-                except OSError as error:
-                    only_refused = only_refused and _is_refusal(error)
                 self._state.interrupted.add(comm)
                 # The connections take turns, so that their number does not multiply the requests to the driver.
                 async with self._retrying:
-                    stop_reason = await asyncio.to_thread(self._state.explain_stop)
-                    if reason := stop_reason or self._explain_timeout(time.monotonic() - start, only_refused):
+                    if reason := await self._state.explain_loss(time.monotonic() - start):
                         for other in self._state.interrupted & self._tasks.keys():
-                            other.abort(f"{reason} {RESUBMIT}")
+                            other.abort(reason)
                         return None
                     await asyncio.sleep(RETRY_INTERVAL / len(self._tasks))
         finally:
             comm.dialing = None
-
-    def _explain_timeout(self, elapsed: float, only_refused: bool) -> str:
-        if only_refused and elapsed > RESET_GRACE_PERIOD:
-            return "The scheduler has exited, and was not restarted."
-        if elapsed > self._grace_period:
-            return (
-                f"The scheduler was unreachable for more than {self._grace_period:g} s (clusters.client-grace-period)."
-            )
-        return ""
-
-
-def _is_refusal(error: BaseException) -> bool:
-    """Return whether a host has rejected or closed a new connection, as opposed to being unreachable."""
-    while error.__cause__ is not None:
-        error = error.__cause__
-    if isinstance(error, ConnectionRefusedError | ConnectionResetError | BrokenPipeError | ssl.SSLEOFError):
-        return True
-    return getattr(error, "real_error", error) is None  # Tornado's error for the end of a stream.

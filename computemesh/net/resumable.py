@@ -58,6 +58,8 @@ class ResumableComm(Comm):
         Bytes that the peer has not acknowledged.
     loss_reason : str
         Why the connection could not be resumed. Empty if it is open or was closed normally.
+    replaced : bool
+        Whether the connection has ended because the cluster has a new scheduler.
     """
 
     def __init__(self, local_address: str, peer_address: str, deserialize: bool) -> None:
@@ -65,7 +67,7 @@ class ResumableComm(Comm):
         self._local_addr, self._peer_addr = local_address, peer_address
         self.transport: Comm | None = None
         self.received = self.backlog = 0
-        self.loss_reason = ""
+        self.loss_reason, self.replaced = "", False
         self.responsive_at = time.time()  # The monotonic clock does not advance while a laptop sleeps.
         self._ended = False
         self._unacknowledged: deque[_Message] = deque()

@@ -18,3 +18,11 @@ def save_cluster_credentials(directory: Path, credentials: ClusterCredentials) -
     write_private(directory / CERTIFICATE_FILE, (credentials.key + credentials.certificate).encode())
     metadata = {"cluster": credentials.cluster, "scheduler": credentials.scheduler}
     write_private(directory / METADATA_FILE, json.dumps(metadata).encode())
+
+
+def read_scheduler_address(directory: Path, default: str) -> str:
+    """Return the stored address of the scheduler, which changes when it moves. Return `default` if there is none."""
+    try:
+        return str(json.loads((directory / METADATA_FILE).read_bytes())["scheduler"])
+    except OSError:  # The owner of the directory has removed it.
+        return default

@@ -10,9 +10,15 @@ from typing import Any
 
 from distributed.security import Security
 
+from computemesh.net import failover
 from computemesh.net.reconnect import Reconnector, ReconnectState
 from computemesh.security.certificates import MeshSSLContext
-from computemesh.security.cluster_credentials import AUTHORITY_FILE, CERTIFICATE_FILE, METADATA_FILE
+from computemesh.security.cluster_credentials import (
+    AUTHORITY_FILE,
+    CERTIFICATE_FILE,
+    METADATA_FILE,
+    read_scheduler_address,
+)
 from computemesh.security.cluster_credentials import save_cluster_credentials as save_cluster_credentials
 from computemesh.security.peer_verification import RECONNECTOR_ARGUMENT, PeerVerifier
 
@@ -21,7 +27,7 @@ class ClusterSecurity(Security):
     """A `distributed.Security` for the clients, the workers and the scheduler of one cluster.
 
     It trusts only the cluster's CA. It sends the cluster's ID as the TLS server name, by which the driver routes a
-    connection to the right scheduler.
+    connection to the right scheduler. Its clients continue with a new scheduler (`computemesh.net.failover`).
 
     Parameters
     ----------
@@ -36,7 +42,6 @@ class ClusterSecurity(Security):
     ----------
     cluster : str
         The cluster's ID.
-    scheduler_address : str
     verifier : PeerVerifier
 
     Examples
@@ -61,10 +66,17 @@ class ClusterSecurity(Security):
         self.directory = directory
         self.reconnect = reconnect
         self.cluster: str = metadata["cluster"]
-        self.scheduler_address: str = metadata["scheduler"]
-        self.verifier = PeerVerifier(self.scheduler_address, report)
+        self._scheduler_address: str = metadata["scheduler"]
+        self.verifier = PeerVerifier(self._scheduler_address, report)
         self._client_context = self._create_context(ssl.PROTOCOL_TLS_CLIENT)
         self._client_context.server_name = self.cluster
+
+    @property
+    def scheduler_address(self) -> str:
+        """The address in the latest credentials. A connection to an earlier address of the scheduler also goes here."""
+        self._scheduler_address = read_scheduler_address(self.directory, self._scheduler_address)
+        self.verifier.scheduler_addresses.add(self._scheduler_address)
+        return self._scheduler_address
 
     def __reduce__(self) -> tuple[object, ...]:
         return type(self), (self.directory,)
@@ -76,12 +88,17 @@ class ClusterSecurity(Security):
     def get_connection_args(self, role: str) -> dict[str, Any]:
         """Return Dask's connection arguments. Those for the role ``client`` must be used on one event loop."""
         reconnect = self.reconnect if role == "client" else None
-        return {
-            RECONNECTOR_ARGUMENT: {self.scheduler_address: Reconnector(reconnect)} if reconnect else {},
+        arguments = {
             "ssl_context": self._client_context,
             "require_encryption": True,
             "extra_conn_args": {},
             **self.verifier.connection_args(),
+        }
+        failover.install()
+        return {
+            **arguments,
+            failover.FAILOVER_ARGUMENT: failover.FailoverSettings(lambda: self.scheduler_address, arguments, reconnect),
+            RECONNECTOR_ARGUMENT: Reconnector(reconnect) if reconnect else None,
         }
 
     def get_listen_args(self, role: str) -> dict[str, Any]:

@@ -10,9 +10,8 @@ from __future__ import annotations
 
 import logging
 import ssl
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass
-from functools import partial
 from typing import Any, Protocol
 from weakref import WeakKeyDictionary
 
@@ -20,13 +19,14 @@ from distributed.comm import tcp, ws
 from distributed.comm.core import Comm, CommClosedError, FatalCommClosedError
 from distributed.comm.registry import backends
 
+from computemesh.net.failover import FAILOVER_ARGUMENT
 from computemesh.security.certificates import CLOCK_SKEW_MARGIN, Role, parse_peer
 
 logger = logging.getLogger("computemesh")
 
 _VERIFIER_ARGUMENT = "peer_verifier"
-RECONNECTOR_ARGUMENT = "reconnectors"
-"""Connection argument that holds a `computemesh.net.reconnect.Reconnector` for each address that supports one."""
+RECONNECTOR_ARGUMENT = "reconnector"
+"""Connection argument that holds the `computemesh.net.reconnect.Reconnector` for connections to the scheduler."""
 
 
 def _log_refusal(kind: str, peer: str, reason: str) -> None:
@@ -65,7 +65,8 @@ class PeerVerifier:
     """
 
     def __init__(self, scheduler: str, report: Callable[[str, str, str], None] | None = None) -> None:
-        self._scheduler, self._report = scheduler, report or _log_refusal
+        self.scheduler_addresses, self._report = {scheduler}, report or _log_refusal
+        """The present and past addresses of the scheduler."""
         self._revoked: dict[str, float] = {}
         # Weak, because Dask does not report the end of a connection.
         self._node_connections: WeakKeyDictionary[PeerConnection, _NodeCertificate] = WeakKeyDictionary()
@@ -97,7 +98,7 @@ class PeerVerifier:
         peer = parse_peer(certificate)
         if peer is None or certificate is None:
             raise self._refuse(comm, "connection-rejected", comm.peer_address, "no certificate of a known role")
-        if comm.peer_address == self._scheduler and peer.role is not Role.SCHEDULER:
+        if comm.peer_address in self.scheduler_addresses and peer.role is not Role.SCHEDULER:
             raise self._refuse(comm, "connection-rejected", peer.name, f"a {peer.role} cannot act as the scheduler")
         if peer.role is Role.NODE:
             issued_at = ssl.cert_time_to_seconds(certificate["notBefore"]) + CLOCK_SKEW_MARGIN.total_seconds()
@@ -138,9 +139,18 @@ class _TLSConnector(tcp.TLSConnector):
     async def connect(self, address: str, deserialize: bool = True, **connection_args: Any) -> Comm:
         # Dask creates one connector per connection.
         self.comm_class = _comm_factory(connection_args)  # type: ignore[assignment]
-        connect = partial(super().connect, address, deserialize, **connection_args)
-        reconnector = connection_args.get(RECONNECTOR_ARGUMENT, {}).get(self.prefix + address)
-        comm: Comm = await (reconnector.open(self.prefix + address, deserialize, connect) if reconnector else connect())
+        connect = super().connect
+        failover = connection_args.get(FAILOVER_ARGUMENT)
+        if failover is None or self.prefix + address not in connection_args[_VERIFIER_ARGUMENT].scheduler_addresses:
+            return await connect(address, deserialize, **connection_args)  # type: ignore[no-untyped-call, no-any-return]
+
+        def connect_to_scheduler() -> Awaitable[Comm]:
+            # Dask's objects keep the address that they were created with, also after the scheduler has moved.
+            return connect(failover.get_address().removeprefix(self.prefix), deserialize, **connection_args)  # type: ignore[no-untyped-call, no-any-return]
+
+        if (reconnector := connection_args.get(RECONNECTOR_ARGUMENT)) is None:
+            return await connect_to_scheduler()
+        comm: Comm = await reconnector.open(self.prefix + address, deserialize, connect_to_scheduler)
         return comm
 
 

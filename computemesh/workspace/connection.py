@@ -10,6 +10,7 @@ import ssl
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -18,7 +19,12 @@ from computemesh.net.address import parse_address
 from computemesh.protocol import workspace as messages
 from computemesh.protocol.workspace import Hello, Purpose, Response
 from computemesh.security.certificates import MeshSSLContext, Role
-from computemesh.security.cluster_credentials import AUTHORITY_FILE, CERTIFICATE_FILE, METADATA_FILE
+from computemesh.security.cluster_credentials import (
+    AUTHORITY_FILE,
+    CERTIFICATE_FILE,
+    METADATA_FILE,
+    read_scheduler_address,
+)
 
 CONNECT_TIMEOUT = 10.0  # seconds
 PEER_TIMEOUT = 30
@@ -27,6 +33,8 @@ RECONNECT_TIMEOUT = 600.0
 """Seconds for which a node repeats a request while the scheduler is unreachable."""
 POLL_INTERVAL = 0.2
 """Seconds between checks whether a waiting request was interrupted, and between connection attempts."""
+ADDRESS_POLL_INTERVAL = 2.0
+"""Seconds between checks whether the scheduler has moved, while a connection waits for it."""
 MAX_IDLE_CONNECTIONS = 8
 _EXPLANATIONS = {
     errno.ENOTCONN: (
@@ -83,8 +91,8 @@ def raise_malloc_thresholds() -> None:
 class Connection:
     """One connection. Only one thread may use it at a time. Failures raise `OSError`."""
 
-    def __init__(self, stream: socket.socket) -> None:
-        self._stream = stream
+    def __init__(self, stream: socket.socket, has_moved: Callable[[], bool] = bool) -> None:
+        self._stream, self._has_moved = stream, has_moved
 
     def send(self, message: object) -> None:
         """Send a message."""
@@ -93,7 +101,7 @@ class Connection:
 
     def receive(self, is_interrupted: Callable[[], bool] | None = None) -> bytearray:
         """Return the next frame's payload. Raise `InterruptedError` when `is_interrupted` returns True."""
-        self._stream.settimeout(None if is_interrupted is None else POLL_INTERVAL)
+        self._stream.settimeout(ADDRESS_POLL_INTERVAL if is_interrupted is None else POLL_INTERVAL)
         length = messages.parse_frame_length(self._read(messages.FRAME_LENGTH.size, is_interrupted))
         return self._read(length, is_interrupted)
 
@@ -104,9 +112,11 @@ class Connection:
             try:
                 count = self._stream.recv_into(remaining)
             except TimeoutError as error:
-                if is_interrupted is None or error.errno == errno.ETIMEDOUT:  # The peer is unreachable.
+                if error.errno == errno.ETIMEDOUT:  # The peer is unreachable.
                     raise
-                if is_interrupted():
+                if self._has_moved():
+                    raise ConnectionResetError("The scheduler has moved.") from None
+                if is_interrupted is not None and is_interrupted():
                     raise InterruptedError(errno.EINTR, "The request was interrupted") from None
             else:
                 if not count:
@@ -124,7 +134,7 @@ class Connector:
 
     def __init__(self, directory: Path) -> None:
         metadata = json.loads((directory / METADATA_FILE).read_bytes())
-        self._address = parse_address(metadata["scheduler"].removeprefix("tls://"))
+        self._read_address = partial(read_scheduler_address, directory, metadata["scheduler"])
         own = directory / CERTIFICATE_FILE
         self._context = MeshSSLContext.from_files(
             ssl.PROTOCOL_TLS_CLIENT, directory / AUTHORITY_FILE, own, own, (Role.SCHEDULER,)
@@ -135,10 +145,11 @@ class Connector:
 
     def connect(self, hello: Hello) -> Connection:
         """Open a connection and send `hello`. Raise `OSError` on failure."""
-        with socket.create_connection(self._address, CONNECT_TIMEOUT) as plain:
+        address = self._read_address()
+        with socket.create_connection(parse_address(address.removeprefix("tls://")), CONNECT_TIMEOUT) as plain:
             enable_keepalive(plain)
             stream = self._context.wrap_socket(plain)
-        connection = Connection(stream)
+        connection = Connection(stream, lambda: self._read_address() != address)
         try:
             if stream.selected_alpn_protocol() != messages.ALPN_PROTOCOL:
                 raise ConnectionRefusedError("The scheduler does not relay workspace requests.")

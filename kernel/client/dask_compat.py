@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from dask._expr import Expr, LLGExpr
 
+from computemesh.net.failover import ClientFailover
 from computemesh.net.resumable import ResumableComm
 
 if TYPE_CHECKING:
@@ -32,7 +33,7 @@ def set_reconnect_timeout(client: Client, seconds: float) -> None:
 def get_loss_reason(client: Client) -> str:
     """Return why the client's stream could not be resumed, or an empty string if that is unknown."""
     comm = client.scheduler_comm.comm if client.scheduler_comm is not None else None
-    return comm.loss_reason if isinstance(comm, ResumableComm) else ""
+    return comm.loss_reason if isinstance(comm, ClientFailover | ResumableComm) else ""
 
 
 def cancel_futures(client: Client, message: str) -> None:

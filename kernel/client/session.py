@@ -38,6 +38,7 @@ from computemesh.models.environment import EnvironmentSpec
 from computemesh.net.api_client import DriverClient
 from computemesh.net.reconnect import ReconnectState
 from computemesh.net.resumable import ResumableComm
+from computemesh.runtime.env_vars import EnvVars
 from computemesh.security.credentials import Identity
 from computemesh.security.dask_tls import ClusterSecurity, save_cluster_credentials
 from computemesh.utils.errors import log_and_suppress
@@ -59,6 +60,8 @@ ALLOCATION_TIMEOUT, WORKER_TIMEOUT = 2.0, 30.0
 """Seconds for which a new client waits for the first allocation, and for workers that are starting."""
 LONG_POLL = 0.5  # seconds
 BUSY_POLL_INTERVAL, IDLE_POLL_INTERVAL = 1.0, 30.0  # seconds
+MOVE_POLL_INTERVAL = 2.0
+"""Seconds between requests for the address of a scheduler that can move to another driver."""
 MISSING_WHEELS = 428
 RESTART_WARNING = (
     "A package was upgraded, downgraded or replaced. Your cluster keeps its present packages. "
@@ -115,6 +118,8 @@ class ClusterSession:
         self._next_update = 0.0
         self._reported: set[str] = set()
         self._interrupted: set[ResumableComm] = set()
+        self._locations: dict[str, str] = {}
+        """The `ClusterInfo.scheduler` for which each cluster's credentials were last fetched."""
         self.env_vars = EnvForwarding()
         self._lock = threading.RLock()
         self._directory = Path(tempfile.mkdtemp(prefix="computemesh-cluster-"))
@@ -269,8 +274,20 @@ class ClusterSession:
         directory = self._directory / cluster
         directory.mkdir(mode=0o700, exist_ok=True)
         save_cluster_credentials(directory, credentials)
-        reconnect = ReconnectState(partial(self._explain_loss, cluster), self._interrupted)
+        reconnect = ReconnectState(partial(self._explain_loss, cluster), self._interrupted, self._get_env_vars)
         return ClusterSecurity(directory, reconnect=reconnect), (time.time() + expires_at) / 2
+
+    def _get_env_vars(self) -> EnvVars | None:
+        return EnvVars(values) if (values := self.env_vars.collect()) else None
+
+    def _follow_scheduler(self, info: ClusterInfo, is_unreachable: bool) -> None:
+        """Store new credentials if the scheduler may have moved. All connections then use its new address."""
+        location, is_running = info.scheduler, info.phase is ClusterPhase.RUNNING
+        # With one driver, only new credentials show that the driver was restarted with another port.
+        if self._locations.get(info.id, "") != location or (is_unreachable and not info.scheduler and is_running):
+            with log_and_suppress(DriverError, OSError):
+                self.fetch_credentials(info.id)
+                self._locations[info.id] = location
 
     def refresh(self, timeout: float = REQUEST_TIMEOUT) -> ClusterInfo:
         """Fetch, store and return `info`."""
@@ -305,6 +322,7 @@ class ClusterSession:
             return ""
         except (DriverError, OSError):
             return self.explain_stop(cluster)
+        self._follow_scheduler(info, is_unreachable=True)
         return (
             f"The scheduler of cluster {cluster} has failed: {info.error}" if info.phase is ClusterPhase.FAILED else ""
         )
@@ -397,9 +415,12 @@ class ClusterSession:
 
     def _monitor(self) -> None:
         """Renew the credentials, keep `info` recent and update the status line."""
-        polled_at, settled = 0.0, False
+        polled_at, followed_at, settled = 0.0, 0.0, False
         while not self._closed.wait(BUSY_POLL_INTERVAL):
             now, since = time.monotonic(), self._waiting_since
+            if self.info.scheduler and now - followed_at >= MOVE_POLL_INTERVAL:
+                followed_at = now
+                self._follow_scheduler(self.try_refresh(), is_unreachable=False)
             if self.reconnecting:
                 self._show_status(RECONNECTING)
                 settled = False

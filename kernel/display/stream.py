@@ -318,7 +318,7 @@ class OutputRouter:
     def __init__(self) -> None:
         self._queues: dict[str, SimpleQueue[dict[str, Any]]] = {}
         self._positions: dict[str, dict[str, int]] = {}
-        """Last message counter received from each migratable process. Messages can repeat after a migration."""
+        """Last message counter of each worker and migratable process. Messages repeat after a failover or migration."""
         self._lock = threading.Lock()
 
     @contextmanager
@@ -347,6 +347,11 @@ class OutputRouter:
         queue, positions = self._queues.get(submission_id), self._positions.get(submission_id)
         if queue is None or positions is None:
             return
+        if "sequence" in message:  # A worker repeats its recent messages for a new scheduler.
+            worker_id, number = message["sequence"]
+            if number <= positions.get(worker_id, 0):
+                return
+            positions[worker_id] = number
         if "position" in message:
             process_id, position, _ = message["position"]
             if position <= positions.get(process_id, 0):

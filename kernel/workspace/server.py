@@ -27,7 +27,7 @@ from computemesh.workspace.connection import Connector
 
 CONNECTIONS = 16
 """The number of requests that can be in flight."""
-MIN_RETRY_DELAY, MAX_RETRY_DELAY = 0.1, 3.0  # seconds
+MIN_RETRY_DELAY, MAX_RETRY_DELAY = 0.1, 1.0  # seconds
 PARENT_POLL_INTERVAL = 1.0
 """Seconds. A forked child of the parent can keep the input open."""
 LEAVE_TIMEOUT = 3.0  # seconds

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import os
 import socket
 import sys
 import time
@@ -13,13 +14,16 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, NoReturn, Protocol
 
+import distributed.metrics
 import distributed.worker
 from dask._task_spec import Task, TaskRef
 from dask.typing import Key
 from distributed import Worker
-from distributed.comm import Comm
+from distributed.batched import BatchedSend
+from distributed.comm import Comm, connect
 from distributed.shuffle._disk import DiskShardsBuffer
 from distributed.shuffle._exceptions import ShuffleClosedError
+from distributed.versions import get_versions
 from distributed.worker_state_machine import StateMachineEvent, UnpauseEvent
 
 from computemesh.security.unpickling import install_unpickler, unpickle_error_handler
@@ -87,8 +91,9 @@ def intercept_close(worker: Worker) -> asyncio.Future[str]:
     """Return a future that receives the reason when Dask first tries to close the worker.
 
     After a lost connection the worker stays open. Dask would cancel its tasks and wait up to 30 s for their threads.
+    Each call replaces the future of the previous one.
     """
-    original: Callable[..., Coroutine[Any, Any, object]] = worker.close
+    original: Callable[..., Coroutine[Any, Any, object]] = partial(type(worker).close, worker)
     closing: asyncio.Future[str] = asyncio.get_running_loop().create_future()
 
     async def close(*args: Any, reason: str = "", **kwargs: Any) -> object:
@@ -108,6 +113,79 @@ def stop_networking(worker: Worker) -> None:
         callback.stop()
     worker.batched_stream.abort()
     worker._stop_listeners()
+
+
+def disconnect(worker: Worker) -> None:
+    """Stop the worker's heartbeats and its stream to the scheduler. Other workers can still fetch its results."""
+    for name in ("heartbeat", "keep-alive"):
+        worker.periodic_callbacks[name].stop()
+    worker.batched_stream.abort()
+
+
+def fail_shuffles(worker: Worker) -> None:
+    """End the worker's P2P shuffle runs, which only their scheduler could complete."""
+    if (plugin := worker.extensions.get("shuffle")) is not None:
+        runs = plugin.shuffle_runs
+        for shuffle_id, run in list(runs._active_runs.items()):
+            runs.fail(shuffle_id, run.run_id, "The scheduler was restarted.")
+        runs._stale_run_ids.clear()
+
+
+async def register_again(
+    worker: Worker, nthreads: int, get_extra: Callable[[], Mapping[str, object]]
+) -> tuple[Comm, dict[str, bytes]]:
+    """Register a worker that has tasks, which Dask does not allow. Return the stream and the scheduler's plugins.
+
+    The worker's new ``batched_stream`` exists when `get_extra` is called, and buffers messages until this returns.
+    """
+    comm = await connect(worker.scheduler.address, **worker.connection_args)
+    try:
+        # Dask asserts that a heartbeat has collected these after each `get_metrics`.
+        spans = worker.extensions["spans"]
+        spans.heartbeat()
+        metrics, extra = await worker.get_metrics(), await worker.get_startup_information()
+        spans.heartbeat()
+        versions = get_versions()
+        worker.batched_stream = BatchedSend(interval="2ms", loop=worker.loop)
+        message = {
+            "op": "register-worker",
+            "reply": False,
+            "extra": {**extra, **get_extra()},
+            "address": worker.contact_address,
+            "status": worker.status.name,
+            "nthreads": nthreads,
+            "name": worker.name,
+            "now": distributed.metrics.time(),
+            "resources": worker.state.total_resources,
+            "memory_limit": worker.memory_manager.memory_limit,
+            "local_directory": worker.local_directory,
+            "services": worker.service_ports,
+            "nanny": worker.nanny,
+            "pid": os.getpid(),
+            "versions": versions,
+            "metrics": metrics,
+            "stimulus_id": f"worker-connect-{time.time()}",
+            "server_id": worker.id,
+        }
+        await comm.write(message, serializers=["msgpack"])
+        response = await comm.read(deserializers=["msgpack"])
+    except BaseException:
+        comm.abort()
+        raise
+    if response["status"] != "OK":
+        comm.abort()
+        raise ConnectionRefusedError(response.get("message"))
+    worker.batched_stream.start(comm)
+    return comm, response["worker-plugins"]
+
+
+async def resume(worker: Worker, comm: Comm, plugins: Mapping[str, bytes]) -> None:
+    """Add the missing plugins after `register_again`, and start to handle the scheduler's messages."""
+    for name in [name for name in plugins if name not in worker.plugins]:
+        await worker.plugin_add(name=name, plugin=plugins[name])
+    for name in ("heartbeat", "keep-alive"):
+        worker.periodic_callbacks[name].start()
+    worker.loop.add_callback(worker.handle_scheduler, comm)
 
 
 def redirect_events(source: Worker, target: Worker) -> None:

@@ -1,7 +1,7 @@
 """Runs the Dask worker inside the worker process.
 
-The process exits when it loses the agent. It also exits when it loses the scheduler, unless it has tasks to reattach:
-the agent decides when and where to reconnect.
+The process exits when it loses the agent. When it loses the scheduler, it waits until one responds. A new scheduler
+adopts the worker (see `failover`). If the same scheduler responds, the process exits unless it has tasks to reattach.
 
 To *reattach* a task is to keep it running while the worker registers with the scheduler again (see `reconnect`).
 """
@@ -19,9 +19,10 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 import dask.config
-from distributed import Worker
+from distributed import Worker, metrics
 from distributed.core import Status
 
+from computemesh.net.failover import FAILOVER_ARGUMENT
 from computemesh.node_agent.executors.process.migratable import MigratableProcessClient
 from computemesh.node_agent.executors.process.plugin import ProcessExecutorPlugin
 from computemesh.node_agent.platforms.descriptors import close_network_on_fork
@@ -34,10 +35,11 @@ from computemesh.node_agent.worker.config import (
     WorkerExit,
 )
 from computemesh.node_agent.worker.env_vars import EnvVarsPlugin
+from computemesh.node_agent.worker.failover import WorkerFailover
 from computemesh.node_agent.worker.preemption import flush_messages, pause_and_requeue, resume_worker
 from computemesh.node_agent.worker.quorum import ComparisonPlugin, DigestPlugin
 from computemesh.node_agent.worker.recall import RecallPlugin
-from computemesh.node_agent.worker.reconnect import DetachedTasks, has_scheduler_exited
+from computemesh.node_agent.worker.reconnect import DetachedTasks
 from computemesh.node_agent.worker.results import ResultPiecesPlugin
 from computemesh.node_agent.worker.task_logs import TaskLogPlugin
 from computemesh.node_agent.worker.workspace import WorkspacePlugin
@@ -82,6 +84,7 @@ class _WorkerProcess:
     """The state that outlives a single `Worker`, which is replaced on each reconnect."""
 
     _worker: Worker
+    _closing: asyncio.Future[str]
 
     def __init__(self, config: WorkerConfig, channel: Channel) -> None:
         self._config, self._channel = config, channel
@@ -99,7 +102,7 @@ class _WorkerProcess:
         directory = config.migration_directory
         self._migratable = MigratableProcessClient(Path(directory), channel.notify) if directory else None
         self._executor = ProcessExecutorPlugin(confinement=config.confinement, migratable=self._migratable)
-        self._task_logs = TaskLogPlugin()
+        self._task_logs, self._env_vars = TaskLogPlugin(), EnvVarsPlugin()
         self._workspace = WorkspacePlugin(sandboxed=config.confinement is not None)
 
     async def run(self) -> WorkerExit:
@@ -109,10 +112,14 @@ class _WorkerProcess:
         # Messages are handled on the event loop, so the first worker exists by then.
         loop = asyncio.get_running_loop()
         threading.Thread(target=self._read_messages, args=(loop,), name="agent", daemon=True).start()
+        failover: WorkerFailover | None = None
         while True:
             try:
                 worker = self._worker = self._create_worker(RECONNECT_TIMEOUT if detached.pending else CONNECT_TIMEOUT)
-                closing = dask_compat.intercept_close(worker)
+                self._closing = dask_compat.intercept_close(worker)
+                previous, failover = failover, WorkerFailover(worker, worker.connection_args[FAILOVER_ARGUMENT])
+                if previous is not None:
+                    previous.resend_events(worker)
                 detached.attach(worker)
                 await worker
             except Exception as error:
@@ -127,8 +134,8 @@ class _WorkerProcess:
                 return WorkerExit.START_FAILED
             detached.start_timeout(worker)
             self._channel.notify(messages.WorkerReady(address=worker.address))
-            await self._serve(closing)
-            if not closing.done():
+            lost_at = await self._serve(failover)
+            if not (closing := self._closing).done():
                 await self._retire()
                 return self._exit_code
             if closing.result() not in dask_compat.CONNECTION_LOST_REASONS:
@@ -136,10 +143,9 @@ class _WorkerProcess:
                     await asyncio.wait_for(worker.finished(), RETIRE_TIMEOUT)
                 await asyncio.to_thread(self._executor.close)
                 return WorkerExit.CLOSED
-            logger.warning("Lost the connection to the scheduler at %s", self._security.scheduler_address)
-            if await has_scheduler_exited(self._security) or not await detached.detach(worker):
+            if self._retiring.is_set() or not await detached.detach(worker, lost_at):
                 await asyncio.to_thread(self._executor.close)
-                return WorkerExit.SCHEDULER_LOST
+                return self._exit_code if self._retiring.is_set() else WorkerExit.SCHEDULER_LOST
             logger.info("Reconnecting to reattach the running tasks")
 
     def _create_worker(self, connect_timeout: float) -> Worker:
@@ -162,7 +168,7 @@ class _WorkerProcess:
                 DigestPlugin(),
                 ComparisonPlugin(),
                 ResultPiecesPlugin(),
-                EnvVarsPlugin(),
+                self._env_vars,
                 RecallPlugin(),
             ),
         )
@@ -182,13 +188,29 @@ class _WorkerProcess:
             dask_compat.limit_running_tasks(self._worker, slots)
             self._slots_changed.set()
 
-    async def _serve(self, closing: asyncio.Future[str]) -> None:
-        """Report the task count until the worker disconnects or is asked to retire."""
-        reporter, retiring = asyncio.create_task(self._report_load()), asyncio.create_task(self._retiring.wait())
-        endings: list[asyncio.Future[Any]] = [closing, retiring]
-        await asyncio.wait(endings, return_when=asyncio.FIRST_COMPLETED)
-        reporter.cancel()
-        retiring.cancel()
+    async def _serve(self, failover: WorkerFailover) -> float:
+        """Work until the worker is closed, removed or asked to retire. Return when its last connection ended."""
+        schedulers = asyncio.create_task(self._serve_schedulers(failover))
+        jobs = (self._retiring.wait(), self._report_load(), failover.follow_moves())
+        tasks: list[asyncio.Task[Any]] = [schedulers, *map(asyncio.create_task, jobs)]
+        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        for task in tasks:
+            task.cancel()
+        return schedulers.result() if schedulers.done() else metrics.time()
+
+    async def _serve_schedulers(self, failover: WorkerFailover) -> float:
+        while await asyncio.shield(self._closing) in dask_compat.CONNECTION_LOST_REASONS:
+            logger.warning("Lost the connection to the scheduler at %s", self._security.scheduler_address)
+            lost_at = metrics.time()
+            while True:
+                if not await failover.wait_for_scheduler():
+                    return lost_at
+                self._env_vars.setup(self._worker)  # The new scheduler counts its versions from the start.
+                if await failover.register():
+                    break
+            self._closing = dask_compat.intercept_close(self._worker)
+            logger.info("Registered with the new scheduler at %s", self._security.scheduler_address)
+        return metrics.time()
 
     async def _retire(self) -> None:
         if self._copy_results:

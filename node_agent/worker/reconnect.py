@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import ssl
 import time
 from collections.abc import Callable, Iterable
 from copy import copy
@@ -18,23 +17,20 @@ from functools import partial
 from typing import cast
 
 from dask.typing import Key
-from distributed import Worker, metrics
+from distributed import Worker
 from distributed.core import Status
 from distributed.worker_state_machine import ExecuteSuccessEvent, FreeKeysEvent, RescheduleEvent, StateMachineEvent
 
-from computemesh.net.address import parse_address
 from computemesh.node_agent.executors.process.executor import EXECUTOR_NAME, ProcessExecutor
 from computemesh.node_agent.worker import dask_compat
 from computemesh.node_agent.worker.task_logs import TaskLogPlugin
 from computemesh.protocol.dask_extensions import DUPLICATE_ANNOTATION, RUNNING_TASKS_KEY
-from computemesh.security.dask_tls import ClusterSecurity
 from computemesh.utils.errors import log_and_suppress
 
 logger = logging.getLogger(__name__)
 
 RECENT_RESULT_AGE = 10.0
 """Seconds. The scheduler may not have been notified of a younger result before the connection was lost."""
-CONNECT_TIMEOUT = 1.0
 QUERY_TIMEOUT = 2.0
 REATTACH_TIMEOUT = 60.0
 """Seconds for the scheduler to assign a detached task again. It may have to wait for the task's dependencies."""
@@ -66,14 +62,14 @@ class DetachedTasks:
         """Whether any attempt is waiting to be reattached."""
         return bool(self._attempts)
 
-    async def detach(self, worker: Worker) -> bool:
-        """Shut down a disconnected worker, except for its running tasks.
+    async def detach(self, worker: Worker, lost_at: float) -> bool:
+        """Shut down a disconnected worker, except for its running tasks. `lost_at` is on Dask's clock.
 
         Return False, and do nothing, if the tasks cannot be detached or the scheduler needs none of them.
         """
-        if not (attempts := _find_detachable(worker)) or not await _is_any_needed(worker, list(attempts)):
+        if not (attempts := _find_detachable(worker, lost_at)) or not await _is_any_needed(worker, list(attempts)):
             return False
-        attempts = _find_detachable(worker)  # tasks may have started or finished during the query
+        attempts = _find_detachable(worker, lost_at)  # tasks may have started or finished during the query
         dask_compat.stop_networking(worker)
         # A task that has just started must still read its inputs.
         await asyncio.sleep(0)
@@ -123,23 +119,7 @@ class DetachedTasks:
                 self._kill(key)
 
 
-async def has_scheduler_exited(security: ClusterSecurity) -> bool:
-    """Return whether the driver refuses or closes a connection to the cluster's scheduler.
-
-    A timeout may only mean that the network is down.
-    """
-    host, port = parse_address(security.scheduler_address.removeprefix("tls://"))
-    context = security.get_connection_args("worker")["ssl_context"]
-    try:
-        async with asyncio.timeout(CONNECT_TIMEOUT):
-            _, writer = await asyncio.open_connection(host, port, ssl=context, server_hostname=security.cluster)
-    except OSError as error:
-        return isinstance(error, ConnectionError | ssl.SSLEOFError)
-    writer.transport.abort()
-    return False
-
-
-def _find_detachable(worker: Worker) -> dict[Key, DetachedAttempt]:
+def _find_detachable(worker: Worker, lost_at: float) -> dict[Key, DetachedAttempt]:
     """Return the running and recently finished attempts, or nothing if any task needs a connected worker."""
     state, shuffles = worker.state, worker.extensions.get("shuffle")
     if worker.status is not Status.running or state.long_running or state.actors:
@@ -155,7 +135,7 @@ def _find_detachable(worker: Worker) -> dict[Key, DetachedAttempt]:
     }
     for ts in state.tasks.values():
         spans = [span for span in ts.startstops if span["action"] == "compute"]
-        if ts.state != "memory" or not spans or metrics.time() - spans[-1]["stop"] > RECENT_RESULT_AGE:
+        if ts.state != "memory" or not spans or lost_at - spans[-1]["stop"] > RECENT_RESULT_AGE:
             continue
         value = worker.data[ts.key]
         event = ExecuteSuccessEvent(

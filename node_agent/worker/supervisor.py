@@ -157,14 +157,10 @@ class WorkerSupervisor:
         self._subscribers.append((message_type, handler))
 
     def set_credentials(self, credentials: ClusterCredentials, revoked_nodes: Mapping[str, float]) -> None:
-        """Update the certificate and the revocations. Restart the worker if the scheduler's address changed."""
-        moved = credentials.scheduler != self._credentials.scheduler
+        """Update the certificate and the revocations. The worker follows the scheduler to a new address."""
         self._credentials, self._revoked_nodes = credentials, dict(revoked_nodes)
         self.send(messages.UpdateCredentials(credentials=credentials, revoked_nodes=self._revoked_nodes))
         self._backoff.reset()
-        if moved and self.tree.running:
-            logger.info("The scheduler moved to %s. Restarting the worker.", credentials.scheduler)
-            self._kill_worker()
 
     def set_slots(self, slots: int) -> None:
         """Limit the number of tasks that run at once. Running tasks continue."""

@@ -23,7 +23,7 @@ from computemesh.exceptions import InvalidRequirementError
 from computemesh.models.node import Node
 from computemesh.models.task_annotations import TaskOptionsReader
 from computemesh.models.task_options import ANY_EXECUTOR, DEFAULT_TASK_OPTIONS, TaskOptions
-from computemesh.protocol.dask_extensions import PREFER_PROCESS_ANNOTATION
+from computemesh.protocol.dask_extensions import PREFER_PROCESS_ANNOTATION, QUORUM_ANNOTATION
 from computemesh.scheduler_plugin.compat import task_state
 from computemesh.scheduler_plugin.compat.adapter import SchedulerAdapter
 from computemesh.scheduler_plugin.compat.task_state import get_priority
@@ -117,6 +117,8 @@ class ConstrainedQueue:
     def _admit(self, ts: TaskState, options: TaskOptions) -> None:
         if options.retries:
             task_state.set_default_retries(ts, options.retries)
+        if options.quorum > 1:
+            task_state.annotate(ts, {QUORUM_ANNOTATION: True})
         if options.timeout or options.needs_migratable_process:
             # The process executor reads these options from the annotations.
             annotations = ts.annotations or {}

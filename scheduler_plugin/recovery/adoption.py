@@ -51,7 +51,7 @@ logger = logging.getLogger("computemesh.scheduler_plugin")
 
 HOLDER = "mesh-adoption"
 """The Dask client that wants the held results."""
-HOLD_PERIOD = 30.0
+HOLD_PERIOD = 10.0
 """Seconds for which work is held after a worker has registered it. It is held longer while a client is missing."""
 MIN_WORKER_WAIT, MAX_WORKER_WAIT = 2.0, 10.0
 """Seconds to wait for the worker of any node, and for a worker that is likely to register."""
@@ -84,6 +84,7 @@ class Adoption:
         self._registry, self._constraints = registry, constraints
         self._started_at, self._held_until = time.monotonic(), -math.inf
         self._is_restart = self._restoring = False
+        self._pending_restores = 0
         self._absent_nodes: set[str] = set()
         self._running: dict[Key, tuple[WorkerState, RunningAttempt]] = {}
         """The held attempts."""
@@ -114,7 +115,8 @@ class Adoption:
     @property
     def holding(self) -> bool:
         """Whether workers or clients of a previous scheduler may still return."""
-        return time.monotonic() < self._held_until or self.awaits_clients() or self.awaits_datasets()
+        is_restoring = self._pending_restores > 0 or self.awaits_datasets()
+        return time.monotonic() < self._held_until or is_restoring or self.awaits_clients()
 
     def get_nodes(self) -> set[str]:
         """Return the nodes whose workers must stay, although Dask knows of no work there."""
@@ -278,15 +280,19 @@ class Adoption:
             See `computemesh.protocol.failover.ClientState`.
         """
         scheduler, self._is_restart = self._scheduler, True
-        loaded = await offload(load_graphs, graphs)
-        tasks, owned = await offload(merge_graphs, loaded, keys)
         finished, abandoned, active = set(finished), set(abandoned), set(keys).difference(inactive)
-        for key in [key for graph in loaded for key in graph.actors if key in finished]:
-            tasks.pop(key, None)  # A new instance would not have the actor's state.
-        await self.wait_for_workers()
-        await self._wait_for_data(client, tasks, active, abandoned)
+        self._pending_restores += 1
+        try:
+            loaded = await offload(load_graphs, graphs)
+            tasks, owned = await offload(merge_graphs, loaded, keys)
+            for key in [key for graph in loaded for key in graph.actors if key in finished]:
+                tasks.pop(key, None)  # A new instance would not have the actor's state.
+            await self.wait_for_workers()
+            await self._wait_for_data(client, tasks, active, abandoned)
+        finally:
+            self._pending_restores -= 1
 
-        self._discard(reused)
+        self._discard([*reused, *self._running.keys() & abandoned])
         excluded = {*reused, *self._discard_shuffles(tasks, active)}
         needed = find_needed(tasks, active, self._is_available)
         referenced = {*keys, *(dependency for task in tasks.values() for dependency in task.dependencies)}

@@ -34,6 +34,7 @@ from computemesh.scheduler_plugin.server.clients import ClientConnections
 from computemesh.scheduler_plugin.server.datasets import DurableDatasets
 from computemesh.scheduler_plugin.server.driver_connection import LOG_FORMAT, DriverLink
 from computemesh.scheduler_plugin.server.env_vars import ClusterEnvVars
+from computemesh.scheduler_plugin.server.failover import SchedulerFailover
 from computemesh.scheduler_plugin.server.garbage_collection import collect_when_idle
 from computemesh.scheduler_plugin.server.gather import gather
 from computemesh.scheduler_plugin.server.workspace_relay import WorkspaceRelay, is_workspace_connection
@@ -133,6 +134,7 @@ async def serve(
         plugin.recovery.adoption.expect(configuration.nodes, is_restart=configuration.previous_starts > 0)
         ReconnectHandler(plugin.adapter, plugin.lifecycle.reattachment.can_reattach_any)  # registers itself
         ClientConnections(plugin.adapter, config.get_seconds("clusters.client-grace-period"))
+        SchedulerFailover(plugin.adapter, plugin.recovery.adoption)
         variables = ClusterEnvVars(plugin.adapter)
         datasets = DurableDatasets(
             plugin.adapter, link.storage, scheduler.workspace.staging, variables, plugin.recovery.adoption
@@ -141,14 +143,20 @@ async def serve(
         plugin.adapter.override_gather(gather)
         link.attach(plugin)
         stop_accepting = accept_routed_connections(connections_socket, scheduler.accept)
-        jobs = (link.run(), datasets.run(), scheduler.finished(), _wait_for_signal(), collect_when_idle())  # type: ignore[no-untyped-call]
+        jobs = (_serve_driver(link), datasets.run(), scheduler.finished(), _wait_for_signal(), collect_when_idle())  # type: ignore[no-untyped-call]
         done, pending = await asyncio.wait(map(asyncio.create_task, jobs), return_when=asyncio.FIRST_COMPLETED)
         stop_accepting()
         for task in pending:
             task.cancel()
         for task in done:
             task.result()
-        logger.info("Stopping the scheduler: shutdown was requested or no driver reconnected")
+        logger.info("Stopping the scheduler: shutdown was requested")
+
+
+async def _serve_driver(link: DriverLink) -> None:
+    await link.run()
+    # Closing the scheduler would close its workers and clients. They keep their work for the next driver's scheduler.
+    os._exit(1)
 
 
 async def _wait_for_signal() -> None:

@@ -95,7 +95,7 @@ class ClientConnections(SchedulerPlugin):
         connection = self._comms.get(id)
         if connection is None:
             if scheduler:
-                return {"error": self._explain_loss(id, scheduler)}
+                return {"error": self._explain_loss(id, scheduler), "scheduler": self._scheduler.id}
             connection = self._accept(id, comm)
         if attempt <= connection.attempt:  # The network has delayed a request that the client has abandoned.
             comm.abort()

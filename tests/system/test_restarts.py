@@ -20,7 +20,7 @@ from computemesh.net.api_client import DriverClient, enroll
 from computemesh.security.certificates import Role
 from computemesh.security.credentials import load_identity
 from computemesh.testing import MeshHarness, is_alive, run_cli, wait_for
-from tests.system.conftest import new_cluster, wait_for_file, wait_for_new_worker
+from tests.system.conftest import new_cluster, wait_for_file
 
 pytestmark = pytest.mark.e2e
 
@@ -128,24 +128,6 @@ def fetch_metrics(cluster: MeshHarness) -> dict[str, str]:
     with urllib.request.urlopen(f"https://{cluster.address}/metrics", context=context, timeout=30) as response:
         lines = response.read().decode().splitlines()
     return dict(line.rsplit(" ", 1) for line in lines if not line.startswith("#"))
-
-
-def test_scheduler_restart_fails_futures(cluster: MeshHarness):
-    cluster.start_nodes("desk")
-    with cluster.dask_client() as client:
-        worker, started_file = cluster.worker_address("desk"), cluster.shared / "started"
-        future = client.submit(block, str(cluster.shared / "never"), str(started_file))
-        wait_for(started_file.exists, "the task to start")
-        cluster.scheduler_process().kill()
-        with pytest.raises(Exception):  # noqa: B017 - stock Dask's error; the SDK's own is tested with the SDK
-            future.result(timeout=60)
-    wait_for(lambda: len(cluster.events("scheduler-started")) == 2, "the scheduler to restart")
-    wait_for_new_worker(cluster, "desk", worker)
-    log = "".join(file.read_text() for file in (cluster.get_home("desk") / "logs").glob("*.log"))
-    assert "Start worker at" in log, "the log includes Dask's messages"
-    assert "Stopping worker" not in log, "Dask's Worker.close would wait 30 s for the running task"
-    with cluster.dask_client() as client:
-        assert client.submit(lambda: 42).result(timeout=60) == 42
 
 
 def test_idle_worker_and_cluster_stop(tmp_path):

@@ -1,0 +1,386 @@
+"""Work survives the death and the move of its scheduler."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+import uuid
+from collections import Counter
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+
+import dask
+import dask.dataframe as dd
+import nbformat
+import pandas as pd
+import psutil
+import pytest
+from distributed import (
+    Client,
+    Event,
+    Lock,
+    Queue,
+    Variable,
+    WorkerPlugin,
+    as_completed,
+    fire_and_forget,
+    get_worker,
+    wait,
+    worker_client,
+)
+
+from computemesh.exceptions import SchedulerRestartedError
+from computemesh.testing import MeshHarness, is_alive, wait_for
+from tests.system.conftest import wait_for_file
+from tests.system.kernels import get_variables, start_kernel, start_mesh
+
+TIMEOUT = 90
+e2e = pytest.mark.e2e
+
+
+class Steps:
+    """Counts how often each step has started, and lets a test decide when it ends."""
+
+    def __init__(self, mesh: MeshHarness) -> None:
+        self.directory = mesh.shared / uuid.uuid4().hex
+        self.directory.mkdir()
+        self.directory.chmod(0o777)
+
+    def run(self, name: str, *inputs: int, block: bool = False) -> int:
+        (self.directory / f"{name}.{uuid.uuid4().hex}").touch()
+        if block:
+            wait_for_file(str(self.directory / "release"))
+        return 1 + sum(inputs)
+
+    def get_counts(self) -> Counter[str]:
+        return Counter(file.stem for file in self.directory.glob("*.*"))
+
+    def wait_for(self, *names: str) -> None:
+        wait_for(lambda: self.get_counts().keys() >= set(names), f"{names} to start")
+
+    def release(self) -> None:
+        (self.directory / "release").touch()
+
+
+def kill(*processes: psutil.Process) -> None:
+    tree = [member for process in processes for member in (process, *process.children(recursive=True))]
+    for member in tree:
+        with suppress(psutil.NoSuchProcess):
+            member.kill()
+    wait_for(lambda: not any(map(is_alive, tree)), "the processes to exit")
+
+
+def wait_for_restore(client: Client) -> None:
+    """Wait until a client has left a killed scheduler. Calls wait for the new one."""
+    client.nthreads()
+
+
+@pytest.fixture
+def client(shared_cluster: MeshHarness) -> Iterator[Client]:
+    """A plain Dask client of a new cluster."""
+    with shared_cluster.dask_client() as client:
+        yield client
+    for info in shared_cluster.api.clusters():
+        shared_cluster.api.stop_cluster(info.id)
+
+
+def test_futures_survive(shared_cluster, client):
+    steps = Steps(shared_cluster)
+    finished = client.submit(steps.run, "finished", client.submit(steps.run, "released"))
+    scattered, failed = client.scatter(10), client.submit(divmod, 1, 0)
+    wait([finished, failed])
+    running = client.submit(steps.run, "running", finished, block=True)
+    pending = [client.submit(steps.run, f"pending{index}", running, scattered) for index in range(3)]
+    fire_and_forget(client.submit(steps.run, "detached", running))
+    steps.wait_for("running")
+
+    kill(shared_cluster.scheduler_process())
+    submitted_meanwhile = client.submit(steps.run, "late", running)
+    assert finished.result(TIMEOUT) == 2
+    steps.release()
+
+    assert [result for _, result in as_completed(pending, with_results=True, timeout=TIMEOUT)] == [14] * 3
+    assert client.gather([scattered, submitted_meanwhile]) == [10, 4]
+    assert isinstance(failed.exception(), ZeroDivisionError)
+    steps.wait_for("detached")
+    assert set(steps.get_counts().values()) == {1}
+
+    journal = client.scheduler_comm.journal
+    del finished, running, pending, submitted_meanwhile, failed
+    wait_for(lambda: not len(journal), "the client to forget its graphs")
+
+
+@e2e
+def test_compute_survives_repeated_kills(shared_cluster, client):
+    steps = Steps(shared_cluster)
+
+    def step(name: str, *inputs: int) -> int:
+        __import__("time").sleep(0.3)
+        return steps.run(name, *inputs)
+
+    chains = [0, 0]
+    for index in range(30):
+        chains = [dask.delayed(step)(f"{chain}-{index}", value) for chain, value in enumerate(chains)]
+    with ThreadPoolExecutor() as pool:
+        result = pool.submit(dask.compute, *chains)
+        for index in range(2, 27, 5):
+            steps.wait_for(f"0-{index}")
+            kill(shared_cluster.scheduler_process())
+        assert result.result(TIMEOUT) == (30, 30)
+    assert set(steps.get_counts().values()) == {1}
+
+
+@e2e
+def test_reused_key_is_not_adopted(shared_cluster, client):
+    first = client.submit(abs, -1, key="value")
+    assert first.result(TIMEOUT) == 1
+    scheduler = shared_cluster.scheduler_process()
+    for process in scheduler.children(recursive=True) or [scheduler]:
+        process.suspend()
+    del first
+    wait_for(lambda: "value" not in client.futures, "the release")
+    second = client.submit(abs, -2, key="value")
+    kill(scheduler)
+    assert second.result(TIMEOUT) == 2
+
+
+class CountSetups(WorkerPlugin):
+    def setup(self, worker):
+        worker.setups = getattr(worker, "setups", 0) + 1
+
+
+@e2e
+def test_configuration_survives(shared_cluster, client, tmp_path):
+    (module := tmp_path / "uploaded_module.py").write_text("VALUE = 7")
+    client.upload_file(str(module))
+    client.register_plugin(CountSetups())
+    client.set_metadata(["a", "b"], 1)
+    events = []
+    client.subscribe_topic("news", lambda event: events.append(event[1]))
+    kill(shared_cluster.scheduler_process())
+    wait_for_restore(client)
+    kill(shared_cluster.worker_process("desk"))
+
+    def report() -> tuple[int, int]:
+        get_worker().log_event("news", get_worker().name)
+        return __import__("uploaded_module").VALUE, get_worker().setups
+
+    for node in ("desk", "rack"):
+        assert client.submit(report, workers=[node], pure=False).result(TIMEOUT) == (7, 1)
+    assert client.get_metadata(["a", "b"]) == 1
+    assert events == ["desk", "rack"]
+
+
+class Account:
+    balance = 0
+
+    def add(self, amount: int) -> int:
+        self.balance += amount
+        return self.balance
+
+
+@e2e
+def test_only_actors_keep_their_state(shared_cluster, client):
+    actor = client.submit(Account, actor=True).result(TIMEOUT)
+    actor.add(5).result(TIMEOUT)
+    queue, variable, event, lock = Queue("q"), Variable("v"), Event("e"), Lock("l")
+    variable.set(1)
+    event.set()
+    lock.acquire()
+    with ThreadPoolExecutor() as pool:
+        waiting = pool.submit(queue.get)
+        kill(shared_cluster.scheduler_process())
+        with pytest.raises(SchedulerRestartedError, match="queue 'q'"):
+            waiting.result(TIMEOUT)
+    for use in (variable.get, event.is_set, Lock("l").acquire, client.submit(lambda: Lock("l").acquire()).result):
+        with pytest.raises(SchedulerRestartedError, match="was restarted"):
+            use()
+    with Lock("another"):
+        assert actor.add(1).result(TIMEOUT) == 6
+
+
+@e2e
+def test_lost_worker_loses_only_scattered_data(shared_cluster, client):
+    steps = Steps(shared_cluster)
+    scattered = client.scatter(5, workers=["desk"])
+    computed = client.submit(steps.run, "computed", workers=["desk"], allow_other_workers=True)
+    kept = client.submit(steps.run, "kept", workers=["rack"])
+    wait([computed, kept])
+    dependent = client.submit(steps.run, "dependent", scattered, block=True, workers=["desk"])
+    steps.wait_for("dependent")
+    kill(shared_cluster.scheduler_process(), shared_cluster.worker_process("desk"))
+    steps.release()
+    for future in (dependent, scattered):
+        with pytest.raises(SchedulerRestartedError, match="no worker has kept"):
+            future.result(TIMEOUT)
+    assert client.gather([computed, kept]) == [1, 1]
+    assert client.submit(abs, client.scatter(5)).result(TIMEOUT) == 5
+    assert steps.get_counts()["kept"] == 1
+
+
+@e2e
+def test_late_worker_is_adopted(shared_cluster, client):
+    steps = Steps(shared_cluster)
+    finished = client.submit(steps.run, "finished", workers=["desk"])
+    running = client.submit(steps.run, "running", finished, block=True, workers=["desk"])
+    steps.wait_for("running")
+    worker = psutil.Process(shared_cluster.worker_process("desk").pid)
+    processes = [worker, *worker.children(recursive=True)]
+    for process in processes:
+        process.suspend()
+    try:
+        kill(shared_cluster.scheduler_process())
+        wait_for_restore(client)
+        assert not finished.done()
+    finally:
+        for process in processes:
+            process.resume()
+    assert finished.result(TIMEOUT) == 1
+    steps.release()
+    assert running.result(TIMEOUT) == 2
+    assert set(steps.get_counts().values()) == {1}
+
+
+def submit_from_task(steps: Steps) -> int:
+    steps.run("outer")
+    with worker_client() as client:
+        return client.submit(steps.run, "inner", 1, block=True).result()
+
+
+@e2e
+@pytest.mark.parametrize("executor", ["default", "process"])
+def test_client_in_task_recovers(shared_cluster, client, executor):
+    steps = Steps(shared_cluster)
+    with dask.annotate(executor=executor):
+        future = client.submit(submit_from_task, steps)
+    steps.wait_for("inner")
+    kill(shared_cluster.scheduler_process())
+    wait_for_restore(client)
+    steps.release()
+    assert future.result(TIMEOUT) == 2
+    assert steps.get_counts() == {"outer": 1, "inner": 1}
+
+
+@e2e
+@pytest.mark.parametrize("stage", ["transfer", "unpack"])
+def test_shuffle_is_recomputed(shared_cluster, client, stage):
+    steps = Steps(shared_cluster)
+
+    def pause(partition, partition_info=None):
+        steps.run(str(partition_info["number"]), block=partition_info["number"] == 3)
+        return partition
+
+    frame = dd.from_pandas(pd.DataFrame({"x": range(1000)}), npartitions=8)
+    stages = [
+        lambda frame: frame.map_partitions(pause, meta=frame._meta),
+        lambda frame: frame.shuffle("x", shuffle_method="p2p", force=True),
+    ]
+    first, second = stages if stage == "transfer" else reversed(stages)
+    future = client.compute(second(first(frame)))
+    steps.wait_for("3", "4")
+    kill(shared_cluster.scheduler_process())
+    wait_for_restore(client)
+    steps.release()
+    assert sorted(future.result(TIMEOUT).x) == list(range(1000))
+
+
+class CrashOnLoad:
+    def __reduce__(self):
+        return crash_unless, (os.getpid(),)
+
+
+def crash_unless(pid: int) -> None:
+    if os.getpid() != pid:
+        os._exit(9)
+
+
+@e2e
+def test_crashing_graph_fails(shared_cluster, client):
+    steps = Steps(shared_cluster)
+    innocent = client.submit(steps.run, "innocent", block=True)
+    steps.wait_for("innocent")
+    journal = client.scheduler_comm.journal
+    wait_for(lambda: journal.is_confirmed, "the scheduler to confirm the first graph")
+    deaths = len(shared_cluster.events("scheduler-died"))
+    with pytest.raises(SchedulerRestartedError, match="max-scheduler-restarts is 3"):
+        client.submit(repr, CrashOnLoad(), pure=False).result(TIMEOUT)
+    assert len(shared_cluster.events("scheduler-died")) - deaths == 4
+    steps.release()
+    assert client.submit(steps.run, "next", innocent).result(TIMEOUT) == 2
+    assert steps.get_counts()["innocent"] == 1
+
+
+@e2e
+@pytest.mark.parametrize("old_scheduler", ["killed", "hung", "adopted"])
+def test_scheduler_moves(cluster, old_scheduler):
+    cluster.start_nodes("desk")
+    steps = Steps(cluster)
+    with cluster.dask_client() as client:
+        finished = client.submit(steps.run, "finished")
+        running = client.submit(steps.run, "running", finished, block=True)
+        steps.wait_for("running")
+        scheduler = cluster.scheduler_process()
+        if old_scheduler == "killed":
+            kill(psutil.Process(cluster.processes["driver"].pid))
+        elif old_scheduler == "hung":
+            for process in (scheduler, *scheduler.children(recursive=True)):
+                process.suspend()
+            next(cluster.home.glob("driver/clusters/*/scheduler.json")).unlink()
+        cluster.stop("driver", signal.SIGKILL)
+        cluster.scheduler_port = cluster.reserve_port()
+        cluster.start_driver()
+        if old_scheduler == "hung":
+            client.cluster.session.fetch_credentials(client.cluster.id)  # Only a mesh with several drivers polls.
+        wait_for(lambda: cluster.worker_address("desk"), "the agent to reconnect")
+        assert finished.result(TIMEOUT) == 1
+        steps.release()
+        assert client.submit(steps.run, "next", running).result(TIMEOUT) == 3
+    assert set(steps.get_counts().values()) == {1}
+
+
+CELL = """%%mesh
+import os, time
+for line in range(40):
+    print("line", line, flush=True)
+    if line == 10:
+        open("started", "a").write(os.environ["MESH_TEST_GREETING"])
+    time.sleep(0.1)
+answer = open("input.txt").read()
+"""
+
+
+@e2e
+def test_cell_and_papermill_survive(tmp_path):
+    (project := tmp_path / "project").mkdir()
+    (project / "input.txt").write_text("42")
+    started, expected = project / "started", [f"line {line}" for line in range(40)]
+    variables = {"MESH_TEST_GREETING": "hello", "DASK_COMPUTEMESH__NOTEBOOK__ENV_VARS": "['MESH_TEST_GREETING']"}
+    with start_mesh(tmp_path, "desk", bare=True) as mesh, ThreadPoolExecutor() as pool:
+        home = mesh.get_home("alice")
+
+        def interrupt() -> None:
+            wait_for(lambda: started.exists() and started.read_text(), "the cell to start", timeout=240)
+            kill(mesh.scheduler_process())
+
+        with start_kernel(project, home, **variables) as kernel:
+            killed = pool.submit(interrupt)
+            text = kernel.run(CELL).text
+            killed.result()
+            assert [line for line in text.splitlines() if line.startswith("line")] == expected
+            assert (kernel.value("answer"), started.read_text()) == ("42", "hello")
+
+        started.unlink()
+        cells = [nbformat.v4.new_code_cell(CELL.removeprefix("%%mesh")), nbformat.v4.new_code_cell("print(answer)")]
+        metadata = {"kernelspec": {"name": "python3", "language": "python", "display_name": "Python"}}
+        nbformat.write(nbformat.v4.new_notebook(cells=cells, metadata=metadata), project / "in.ipynb")
+        killed = pool.submit(interrupt)
+        command = [sys.executable, "-m", "papermill", "--engine", "mesh", "in.ipynb", "out.ipynb"]
+        environment = {**os.environ, **get_variables(home), **variables}
+        subprocess.run(command, cwd=project, env=environment, check=True, timeout=240)
+        killed.result()
+    outputs = [output.text for cell in nbformat.read(project / "out.ipynb", 4).cells for output in cell.outputs]
+    assert "".join(outputs).splitlines() == [*expected, "42"]
+    assert started.read_text() == "hello"
