@@ -244,6 +244,7 @@ class LifecycleSubsystem:
         placement.queue.start_waiting_soon.connect(self.drainer.retry_moves)
         self.migration.task_moved.connect(placement.observer.record_placement)
         self.migration.task_moved.connect(lambda key: self.drainer.notify())
+        recovery.adoption.process_attached.connect(self.migration.on_process_started)
         duplicates.attempt_failed.connect(self.migration.on_attempt_failed)
         failures.task_retried.connect(self.migration.snapshots.discard)
         recovery.checkpoints.checkpoint_replicated.connect(self.migration.on_checkpoint_replicated)

@@ -123,7 +123,7 @@ class ClusterInfo:
     created_at: float = 0.0
     """Seconds since the epoch."""
     scheduler_starts: int = 0
-    """Number of scheduler starts. If it changes, existing futures are lost."""
+    """Number of scheduler starts."""
     scheduler_restarted_at: float = 0.0
     """When a new scheduler last replaced one that had exited, in seconds since the epoch. 0 if that never happened."""
     python: str = ""

@@ -52,6 +52,7 @@ _UNREPEATABLE = frozenset(
 _SETTINGS = frozenset({"register_scheduler_plugin", "register_worker_plugin", "set_metadata"})
 """Calls whose effect a new scheduler needs."""
 _RESENT = frozenset({"cancel-keys", "publish_flush_batched_send"})
+STOPPED = "The scheduler has closed the connection, usually because the cluster or the mesh was stopped."
 _FIRE_AND_FORGET = "fire-and-forget"
 
 
@@ -107,19 +108,19 @@ class CrashCounter:
 
     def __init__(self) -> None:
         self.count = 0
-        self._remaining = self._running = 0
+        self._remaining, self._is_busy = 0, False
         self._restored_at: float | None = None
 
-    def record_restore(self, remaining: int, running: int, now: float) -> None:
-        """Record the numbers of tasks that a new scheduler has restored."""
-        if remaining + running < self._remaining + self._running or not remaining + running:
+    def record_restore(self, remaining: int, is_busy: bool, now: float) -> None:
+        """Record the number of the client's unfinished tasks after a restore, and whether the cluster runs any task."""
+        if remaining < self._remaining or not remaining:
             self.count = 0
-        self._remaining, self._running, self._restored_at = remaining, running, now
+        self._remaining, self._is_busy, self._restored_at = remaining, is_busy, now
 
     def record_crash(self, has_finished_futures: bool, now: float) -> None:
         """Record a crash. `has_finished_futures` is whether a future has finished since the last restore."""
         if self._restored_at is not None:
-            is_stable = now - self._restored_at > (STABLE_UPTIME if self._running else IDLE_UPTIME)
+            is_stable = now - self._restored_at > (STABLE_UPTIME if self._is_busy else IDLE_UPTIME)
             if has_finished_futures or is_stable:
                 self.count = 0
         self.count, self._restored_at = self.count + 1, None
@@ -169,7 +170,7 @@ class ClientFailover:
         client.scheduler_comm = self  # Messages that Dask has buffered must not bypass the journal.
         description = await getattr(self._calls, DESCRIBE_OP)(client=client.id)
         if description is None:
-            client.scheduler_comm = self._stream
+            client.scheduler_comm, client.scheduler = self._stream, self._calls
             return
         self._scheduler_id, self._max_restarts = description["id"], description["max_restarts"]
         client.scheduler = _SchedulerCalls(self._calls, self._call)
@@ -203,8 +204,9 @@ class ClientFailover:
             case "unsubscribe-topic":
                 self._topics.discard(message["topic"])
             case "client-desires-keys" if message["client"] == _FIRE_AND_FORGET:
-                for key in self._client.futures.keys() & message["keys"] - self._detached.keys():
-                    self._detached[key] = asyncio.create_task(self._keep(Future(key, self._client)))
+                for key in message["keys"]:
+                    if key in self._client.futures and key not in self._detached:
+                        self._detached[key] = asyncio.create_task(self._keep(Future(key, self._client)))
         if operation in _RESENT:
             self.journal.add_message(message)
         self._has_changes = self._has_changes or operation != "heartbeat-client"
@@ -271,7 +273,7 @@ class ClientFailover:
                         break
                     continue
                 if self._ended and isinstance(error, CommClosedError) and not isinstance(error, SchedulerLostError):
-                    raise SchedulerLostError(self.loss_reason or f"The scheduler was stopped. {RESUBMIT}") from None
+                    raise SchedulerLostError(self.loss_reason or f"{STOPPED} {RESUBMIT}") from None
                 raise
             self._record_call(operation, arguments)
             return response
@@ -303,8 +305,8 @@ class ClientFailover:
         self.journal.confirm(number, forgotten)
         self._probing = False
 
-    def _handle_restored(self, remaining: int, running: int) -> None:
-        self._crashes.record_restore(remaining, running, time.monotonic())
+    def _handle_restored(self, remaining: int, is_busy: bool) -> None:
+        self._crashes.record_restore(remaining, is_busy, time.monotonic())
         self._restored, self._abandoned = True, set()
 
     def _handle_restart(self) -> None:
@@ -344,7 +346,7 @@ class ClientFailover:
         comm, self._restored = self._stream.comm, False
         self._stream.abort()
         if isinstance(comm, ResumableComm) and not comm.replaced:
-            self._end(comm.loss_reason)
+            self._end(comm.loss_reason or await self._explain_close())
             return
         logger.info("Lost the scheduler at %s. Waiting for its replacement.", self._calls.address)
         abort_connections(self._client.rpc, self._calls.address)
@@ -367,6 +369,11 @@ class ClientFailover:
         await asyncio.sleep(0)  # Dask has scheduled a call of `send` for the graph of each of these futures.
         self._stream, self._address, self._restarts = stream, address, self._restarts + 1
         self._restore(keys)
+
+    async def _explain_close(self) -> str:
+        reconnect = self._settings.reconnect
+        reason = await reconnect.explain_loss(0) if reconnect is not None else ""
+        return reason or f"{STOPPED} {RESUBMIT}"
 
     async def _register(self) -> BatchedSend:
         client = self._client

@@ -19,7 +19,7 @@ ROSTER_OP = "mesh-roster"
 DESCRIBE_OP = "mesh_describe_failover"
 """Client to scheduler: return the scheduler's ``id`` and ``max_restarts``, and send `ROSTER_OP` from now on."""
 RESTORE_OP = "mesh-restore"
-"""Client to scheduler: apply a `ClientState`. The reply has the numbers of ``remaining`` and ``running`` tasks."""
+"""Client to scheduler: apply a `ClientState`. The reply counts the ``remaining`` tasks, and has ``is_busy``."""
 PROBE_OP = "mesh-probe"
 """Client to scheduler: reply with those of the ``keys`` that the scheduler has forgotten."""
 

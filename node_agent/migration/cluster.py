@@ -99,6 +99,11 @@ class ClusterMigrations:
             case PrepareMigration(transfer_id=transfer_id):
                 if not (announcement := self._get_announcement(transfer_id)).done():
                     announcement.set_result(message)
+            case PruneSnapshots(name=""):  # The scheduler is new, and will not resolve its predecessor's migrations.
+                self.snapshots.handle_message(message)
+                for process in self.registry.processes.values():
+                    if process.transfer_id:
+                        self.registry.create_task(self._resolve(process.transfer_id, resume=not process.arrived))
             case TakeSnapshot() | PruneSnapshots():
                 self.snapshots.handle_message(message)
             case StartMigration(snapshots=snapshots) if snapshots:  # Restore a process that has exited.

@@ -29,7 +29,12 @@ from distributed.worker_state_machine import (
 
 from computemesh.net.failover import FailoverSettings, abort_connections
 from computemesh.node_agent.worker import dask_compat
-from computemesh.protocol.dask_extensions import DUPLICATE_ANNOTATION, PROCESS_STARTED_OP, QUORUM_ANNOTATION
+from computemesh.protocol.dask_extensions import (
+    ADOPT_ANNOTATION,
+    DUPLICATE_ANNOTATION,
+    PROCESS_STARTED_OP,
+    QUORUM_ANNOTATION,
+)
 from computemesh.protocol.failover import INVENTORY_KEY, ROSTER_OP, Inventory, ObjectName, RunningAttempt, StoredResult
 from computemesh.runtime.output import output_topic
 
@@ -146,7 +151,8 @@ class WorkerFailover:
         return {INVENTORY_KEY: inventory}
 
     def _describe(self, ts: TaskState) -> RunningAttempt:
-        is_duplicate = bool((ts.annotations or {}).get(DUPLICATE_ANNOTATION))
+        # The source of an unfinished migration resumes, and its copy is complete.
+        is_duplicate = not {DUPLICATE_ANNOTATION, ADOPT_ANNOTATION}.isdisjoint(ts.annotations or ())
         process = self._processes.get(ts.key, "")
         return RunningAttempt(ts.key, ts.run_id, ts.state == "long-running", is_duplicate, process)
 

@@ -11,6 +11,7 @@ patches the scheduler. Each name is patched once, in one of two ways:
 
 from __future__ import annotations
 
+import inspect
 import time
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -133,6 +134,27 @@ class SchedulerAdapter:
         table.update(handlers)
         for name in handlers:
             self.on_close(partial(table.pop, name, None))
+
+    async def call_handler(self, operation: str, arguments: Mapping[str, Any]) -> object:
+        """Handle an RPC as if a client had sent it."""
+        return await _call(self.scheduler.handlers[operation], arguments)
+
+    def wrap_handlers(
+        self,
+        prefix: str,
+        wrapper: Callable[[str, Mapping[str, Any], Callable[[], Awaitable[object]]], Awaitable[object]],
+    ) -> None:
+        """Handle the RPCs whose names start with `prefix` as ``wrapper(operation, arguments, call_original)``."""
+
+        def wrap(operation: str, original: Callable[..., object]) -> None:
+            async def handle(**arguments: object) -> object:
+                return await wrapper(operation, arguments, partial(_call, original, arguments))
+
+            self.patches.patch_handler(self.scheduler.handlers, operation, handle)
+
+        for operation, handler in list(self.scheduler.handlers.items()):
+            if operation.startswith(prefix):
+                wrap(operation, handler)
 
     def override_placement(
         self,
@@ -341,3 +363,8 @@ class SchedulerAdapter:
             original(**message)
 
         self.patches.patch_handler(self.scheduler.stream_handlers, op, handle)
+
+
+async def _call(handler: Callable[..., object], arguments: Mapping[str, Any]) -> object:
+    result = handler(**arguments)
+    return await result if inspect.isawaitable(result) else result

@@ -12,9 +12,9 @@ import dask.order
 from dask._task_spec import GraphNode
 from dask.typing import Key
 from distributed import metrics
-from distributed.protocol import Serialized, deserialize
+from distributed.protocol import Serialized, deserialize, pickle
 from distributed.scheduler import Recs, Scheduler, TaskState, WorkerState, _materialize_graph
-from distributed.shuffle._core import ShuffleRunSpec
+from distributed.shuffle._core import ShuffleRunSpec, id_from_key
 
 from computemesh.scheduler_plugin.compat.adapter import SchedulerAdapter
 
@@ -37,6 +37,11 @@ def ignore_unknown_spans(adapter: SchedulerAdapter) -> None:
             original(ws, {labels: value for labels, value in data.items() if labels[1] in spans.spans})
 
         adapter.patches.patch_method(spans, "heartbeat", heartbeat)
+
+
+def is_barrier(key: Key) -> bool:
+    """Return whether `key` is the barrier task of a P2P shuffle."""
+    return id_from_key(key) is not None
 
 
 def materialize(expression: Serialized) -> tuple[dict[Key, GraphNode], dict[str, dict[Key, Any]]]:
@@ -120,6 +125,24 @@ def assign(scheduler: Scheduler, ts: TaskState, ws: WorkerState, run_id: int) ->
         ws.actors.add(ts)
     for plugin in list(scheduler.plugins.values()):
         plugin.transition(ts.key, start, "processing", stimulus_id=stimulus_id)
+
+
+def add_replica(scheduler: Scheduler, ts: TaskState, ws: WorkerState, typename: str, is_actor: bool) -> None:
+    """Record that `ws` has the result of a task in the ``memory`` state."""
+    ts.type, ts.actor = typename, is_actor
+    scheduler.add_replica(ts, ws)
+    if is_actor:
+        ws.actors.add(ts)
+
+
+def set_error(ts: TaskState, error: Exception) -> None:
+    """Prepare a released task for its transition to ``erred``."""
+    ts.exception, ts.exception_text, ts.exception_blame = pickle.dumps(error), str(error), ts
+
+
+def turn_into_data(ts: TaskState) -> None:
+    """Remove the definition and the error of a task whose key is being scattered."""
+    ts.run_spec = ts.exception = ts.exception_blame = None
 
 
 def next_run_id() -> int:

@@ -17,14 +17,12 @@ from weakref import WeakValueDictionary
 
 from dask._task_spec import Task
 from dask.typing import Key
-from distributed.protocol import pickle
 from distributed.scheduler import Recs, TaskState, WorkerState
 from distributed.utils import offload
 
 from computemesh import config
 from computemesh.exceptions import SchedulerRestartedError
 from computemesh.models.node import HarvestState, Health, Node
-from computemesh.protocol.dask_extensions import PROCESS_STARTED_OP
 from computemesh.protocol.failover import (
     INVENTORY_KEY,
     GraphMessage,
@@ -95,6 +93,8 @@ class Adoption:
         self.awaits_datasets: Callable[[], bool] = bool
         """Whether the published datasets of the previous scheduler are still being restored."""
         self.inventory_received: Hook[WorkerState, Inventory] = Hook()
+        self.process_attached: Hook[Key, int, str, str] = Hook()
+        """Called with the key, run ID, process name and worker address of an adopted task that can migrate."""
         restore.ignore_unknown_spans(adapter)
 
     def expect(self, nodes: Iterable[str], is_restart: bool) -> None:
@@ -163,10 +163,7 @@ class Adoption:
             if known is None or self._restored.get(result.key) is not known or (known.actor and known.who_has):
                 unwanted.append(result.key)
             elif known.state == "memory":
-                known.type, known.actor = result.typename, result.actor
-                scheduler.add_replica(known, ws)
-                if result.actor:
-                    ws.actors.add(known)
+                restore.add_replica(scheduler, known, ws, result.typename, result.actor)
             elif self._take_over(known, ws, run_id := restore.next_run_id()):
                 details: dict[str, Any] = {"nbytes": result.nbytes, "typename": result.typename, "type": None}
                 self._adapter.original.handle_task_finished(
@@ -214,8 +211,7 @@ class Adoption:
         if attempt.seceded:
             task_state.release_slot(self._scheduler, ts, ws)
         if attempt.process:
-            handler = self._scheduler.stream_handlers[PROCESS_STARTED_OP]
-            handler(key=ts.key, run_id=attempt.run_id, name=attempt.process, worker=ws.address)
+            self.process_attached(ts.key, attempt.run_id, attempt.process, ws.address)
         return True
 
     def _is_held(self, message: WorkerMessage) -> bool:
@@ -308,9 +304,8 @@ class Adoption:
         finally:
             self._restoring = False
         for key in lost.keys() & needed - running:
-            ts, recommendations[key] = scheduler.tasks[key], "erred"
-            ts.exception, ts.exception_text = pickle.dumps(SchedulerRestartedError(lost[key])), lost[key]
-            ts.exception_blame = ts
+            restore.set_error(scheduler.tasks[key], SchedulerRestartedError(lost[key]))
+            recommendations[key] = "erred"
         scheduler.transitions(recommendations, f"mesh-restore-{time.time()}")
         self._start(active)
         # Another client may still need a value that cannot be computed again, so such a value stays held.
@@ -394,7 +389,7 @@ class Adoption:
         for key in filter(self._restored.__contains__, who_has):
             ts = scheduler.tasks.get(key)
             if ts is not None and isinstance(ts.run_spec, Task) and ts.run_spec.func is raise_lost:
-                ts.run_spec = ts.exception = ts.exception_blame = None
+                restore.turn_into_data(ts)
             elif ts is not None and not ts.waiters and ts.who_wants == {scheduler.clients.get(HOLDER)}:
                 for ws in [ws for ws in ts.who_has or () if ws.address not in who_has[key]]:
                     scheduler.remove_replica(ts, ws)

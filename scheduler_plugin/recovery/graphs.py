@@ -12,7 +12,6 @@ from typing import Any
 
 from dask._task_spec import Alias, GraphNode
 from dask.typing import Key
-from distributed.shuffle._core import id_from_key
 
 from computemesh.protocol.failover import GraphMessage
 from computemesh.scheduler_plugin.compat import restore
@@ -85,7 +84,7 @@ def find_needed(
 
 def find_shuffles(tasks: Mapping[Key, GraphNode]) -> dict[Key, tuple[set[Key], set[Key]]]:
     """Return the transfer tasks and the output tasks of each P2P shuffle, by the key of its barrier."""
-    shuffles: dict[Key, tuple[set[Key], set[Key]]] = {key: (set(), set()) for key in tasks if id_from_key(key)}
+    shuffles: dict[Key, tuple[set[Key], set[Key]]] = {key: (set(), set()) for key in tasks if restore.is_barrier(key)}
     for barrier, (transfers, _) in shuffles.items():
         pending = list(tasks[barrier].dependencies)
         while pending:

@@ -156,7 +156,7 @@ async def serve(
 async def _serve_driver(link: DriverLink) -> None:
     await link.run()
     # Closing the scheduler would close its workers and clients. They keep their work for the next driver's scheduler.
-    os._exit(1)
+    os._exit(0)
 
 
 async def _wait_for_signal() -> None:

@@ -7,11 +7,10 @@ next scheduler knows which clients to wait for, and which queues, variables, eve
 from __future__ import annotations
 
 import asyncio
-import inspect
 import logging
 import time
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -54,7 +53,7 @@ class SchedulerFailover(SchedulerPlugin):
     name = "computemesh-failover"
 
     def __init__(self, adapter: SchedulerAdapter, adoption: Adoption) -> None:
-        self._scheduler, self._adoption = adapter.scheduler, adoption
+        self._adapter, self._scheduler, self._adoption = adapter, adapter.scheduler, adoption
         self._deadline = time.monotonic() + config.get_seconds("clusters.client-grace-period")
         self._clients: set[str] = set()
         self._absent_clients: set[str] = set()
@@ -68,12 +67,8 @@ class SchedulerFailover(SchedulerPlugin):
         adoption.inventory_received.connect(self._read_inventory)
         adapter.add_handlers({DESCRIBE_OP: self._describe})
         adapter.add_handlers({RESTORE_OP: self._restore, PROBE_OP: self._probe}, stream=True)
-        for operation, handler in list(self._scheduler.handlers.items()):
-            for prefix, kind in _KINDS.items():
-                if operation.startswith(prefix):
-                    guarded = partial(self._use_object, kind, operation, handler)
-                    vars(guarded)["__name__"] = operation  # Dask logs it.
-                    adapter.patches.patch_handler(self._scheduler.handlers, operation, guarded)
+        for prefix, kind in _KINDS.items():
+            adapter.wrap_handlers(prefix, partial(self._use_object, kind))
         self._scheduler.add_plugin(self)
 
     # The roster
@@ -120,7 +115,9 @@ class SchedulerFailover(SchedulerPlugin):
             self._lost_names |= added
             self._announce(added, self._scheduler.workers, self._clients)
 
-    async def _use_object(self, kind: str, operation: str, handler: Callable[..., Any], /, **arguments: Any) -> object:
+    async def _use_object(
+        self, kind: str, operation: str, arguments: Mapping[str, Any], call: Callable[[], Awaitable[object]]
+    ) -> object:
         # A `MultiLock` is acquired with the names of its locks, and released with only its ID.
         values = [*arguments.get("locks", ()), *(arguments[field] for field in ("name", "id") if field in arguments)]
         names = [(kind, value) for value in values]
@@ -137,8 +134,7 @@ class SchedulerFailover(SchedulerPlugin):
             self._announce(added, self._scheduler.workers, self._clients)
         if (delay := max((self._names[name] for name in names), default=0.0) - time.monotonic()) > 0:
             await asyncio.sleep(delay)
-        result = handler(**arguments)
-        return await result if inspect.isawaitable(result) else result
+        return await call()
 
     # Clients
 
@@ -178,15 +174,15 @@ class SchedulerFailover(SchedulerPlugin):
         self._absent_clients.discard(client)
         self._returned_clients.add(client)
         logger.info("Restored client %s with %d tasks to start and %d running tasks", client, *progress)
-        scheduler.client_send(client, {"op": RESTORE_OP, **progress._asdict()})
+        scheduler.client_send(
+            client, {"op": RESTORE_OP, "remaining": sum(progress), "is_busy": self._adapter.has_processing_tasks()}
+        )
 
     async def _repeat(self, operation: str, arguments: Mapping[str, Any]) -> None:
         scheduler, name = self._scheduler, arguments.get("name", "")
         if operation != "register_worker_plugin":
-            if name not in scheduler.plugins and inspect.isawaitable(
-                result := scheduler.handlers[operation](**arguments)
-            ):
-                await result
+            if name not in scheduler.plugins:
+                await self._adapter.call_handler(operation, arguments)
         elif name not in scheduler.worker_plugins:
             scheduler.worker_plugins[name] = arguments["plugin"]
             # A second setup would disturb the running tasks.

@@ -36,6 +36,8 @@ FUNCTIONS = {
     "dask._task_spec.Task": "key, func, args, _data_producer, kwargs",
     "dask._task_spec.TaskRef": "key",
     "distributed.Client._close": "self, fast",
+    "distributed.Client._ensure_connected": "self, timeout",
+    "distributed.Client._handle_restart": "self",
     "distributed.Client._get_computation_code": "stacklevel, nframes",
     "distributed.Client._graph_to_futures": (
         "self, expr, keys, span_metadata, workers, allow_other_workers, internal_priority, user_priority, "
@@ -44,6 +46,11 @@ FUNCTIONS = {
     "distributed.Client._reconnect": "self",
     "distributed.Client._send_to_scheduler": "self, msg",
     "distributed.Future._result": "self, raiseit",
+    "distributed.Scheduler._apply_annotations": "self, tasks, annotations_by_type, global_annotations",
+    "distributed.Scheduler._client_releases_keys": "self, keys, cs, recommendations",
+    "distributed.Scheduler.report_on_key": "self, key, ts, client",
+    "distributed.Scheduler.transitions": "self, recommendations, stimulus_id",
+    "distributed.Scheduler.update_data": "self, who_has, nbytes, client",
     "distributed.Scheduler.add_worker": (
         "self, comm, address, status, server_id, nthreads, name, resolve_address, now, resources, host_info, "
         "memory_limit, metrics, pid, services, local_directory, versions, nanny, extra, stimulus_id"
@@ -52,6 +59,7 @@ FUNCTIONS = {
         "self, address, resolve_address, now, resources, host_info, metrics, executing, extensions"
     ),
     "distributed.Worker._stop_listeners": "self",
+    "distributed.Worker.batched_send": "self, msg",
     "distributed.Worker.close": "self, timeout, executor_wait, nanny, reason",
     "distributed.Worker.execute": "self, key, stimulus_id",
     "distributed.Worker.handle_scheduler": "self, comm",
@@ -67,6 +75,7 @@ FUNCTIONS = {
     "distributed.publish.PublishExtension._sync_batched_send": "self, client, uid",
     "distributed.publish.PublishExtension.delete": "self, names, client, uid",
     "distributed.publish.PublishExtension.put": "self, names, keys, data, override, client, uid",
+    "distributed.scheduler._materialize_graph": "expr, validate",
     "distributed.shuffle._core.barrier_key": "shuffle_id",
     "distributed.shuffle._core.id_from_key": "key",
     "distributed.shuffle._disk.DiskShardsBuffer._write_frames": "self, frames, id",
@@ -90,8 +99,12 @@ ATTRIBUTES = (
     "dask._task_spec.NestedContainer",
     "distributed.Client.__new__",
     "distributed.Client._event_handlers",
+    "distributed.Client._is_finalizing",
+    "distributed.Client._refcount_lock",
     "distributed.Client._set_config",
+    "distributed.Client._stream_handlers",
     "distributed.Client._timeout",
+    "distributed.Future._state",
     "distributed.Scheduler._task_prefix_count_global",
     "distributed.Worker._async_instructions",
     "distributed.Worker._workdir",
@@ -110,7 +123,12 @@ ATTRIBUTES = (
     "distributed.metrics.time",
     "distributed.protocol.core.pickle",
     "distributed.shuffle._core.ShuffleId",
+    "distributed.scheduler.TaskState._run_id_iterator",
+    "distributed.shuffle._core.ShuffleRunSpec",
     "distributed.shuffle._core.ShuffleSpec",
+    "distributed.shuffle._exceptions.P2PConsistencyError",
+    "distributed.shuffle._worker_plugin._ShuffleRunManager._active_runs",
+    "distributed.shuffle._worker_plugin._ShuffleRunManager._stale_run_ids",
     "distributed.shuffle._disk.DiskShardsBuffer",
     "distributed.shuffle._exceptions.ShuffleClosedError",
     "distributed.worker._worker_cvar",

@@ -10,6 +10,7 @@ from pathlib import Path
 import numpy as np
 import psutil
 import pytest
+from distributed import wait
 
 import computemesh as mesh
 from computemesh.exceptions import TaskInterruptedError
@@ -152,22 +153,15 @@ def find_scheduler(cluster: MeshHarness) -> psutil.Process:
 
 
 @pytest.mark.e2e
-def test_errors_name_scheduler_restart(cluster, connection):
-    client = connection.client
-    finished, plain = mesh.submit(abs, -1, job="nightly"), client.submit(abs, -2)
-    pending = mesh.submit(time.sleep, 60)
-    assert client.gather([finished, plain]) == [1, 2]
+def test_futures_survive_restart_but_not_stop(cluster, connection):
+    finished, pending = mesh.submit(abs, -1), mesh.submit(time.sleep, 600)
+    wait([finished])
     find_scheduler(cluster).kill()
-    for future in (finished, pending):
-        with pytest.raises(TaskInterruptedError, match="scheduler was restarted at"):
-            future.result(60)
-    with pytest.raises(Exception, match="scheduler was restarted at"):
-        plain.result(60)
-    assert mesh.job("nightly").result(90) == 1
-    assert mesh.submit(abs, -3).result(90) == 3
-    client.close()
-    with pytest.raises(TaskInterruptedError, match="scheduler was restarted at"):
-        finished.result()
+    assert finished.result(90) == 1
+    assert pending.status == "pending"
+    cluster.api.stop_cluster(connection.cluster.id)
+    with pytest.raises(TaskInterruptedError, match="was stopped"):
+        pending.result(60)
 
 
 def read_peak_memory(process: psutil.Process) -> int:

@@ -198,24 +198,6 @@ def test_unschedulable_task_waits_for_node(cluster: MeshHarness):
         assert cluster.api.explain_placement(future.key)["chosen"]["node"] == "owl"
 
 
-def test_scheduler_restart_error_in_notebook(cluster: MeshHarness):
-    cluster.start_nodes("desk")
-    with start_kernel(cluster) as (_, client):
-        client.execute_interactive("import time\nfuture = mesh.submit(time.sleep, 600)", timeout=60)
-        wait_for(lambda: cluster.api.get("/v1/placements"), "the task to start")
-        cluster.scheduler_process().kill()
-        outputs: list[str] = []
-        response = client.execute_interactive(
-            "future.result()", timeout=90, output_hook=lambda m: outputs.append(str(m["content"]))
-        )
-        assert response["content"]["status"] == "error"
-        assert "restarted" in response["content"]["evalue"]
-        assert "Submit the tasks again" in response["content"]["evalue"]
-        cluster.wait_for_nodes("desk")
-        response = client.execute_interactive("assert mesh.submit(sum, [40, 2]).result() == 42", timeout=90)
-        assert response["content"]["status"] == "ok", response["content"]
-
-
 def test_loop_survives_node_failure(cluster: MeshHarness):
     cluster.start_nodes("desk", "rack")
     with start_kernel(cluster) as (_, client):

@@ -30,7 +30,7 @@ from computemesh.node_agent.migration.helper.protocol import Operation
 from computemesh.node_agent.migration.transfer import protocol
 from computemesh.node_agent.platforms.linux.namespaces import mount
 from computemesh.node_agent.platforms.processes import get_process_state
-from computemesh.protocol.agent import MigrationResolved, PrepareMigration, StartMigration
+from computemesh.protocol.agent import MigrationResolved, PrepareMigration, PruneSnapshots, StartMigration
 from computemesh.sandbox.layers import Layer, Sandbox, SandboxLimits
 from computemesh.testing import async_wait_for
 from tests.node_agent import hostile
@@ -257,6 +257,17 @@ async def test_only_scheduler_resumes_after_handoff(nodes: Pair) -> None:
     # The scheduler gives up on the target before the task is adopted.
     target.command(MigrationResolved, transfer_id=task.name, resume=False)
     source.command(MigrationResolved, transfer_id=task.name, resume=True)
+    assert_intact(await source.result(task))
+    await target.wait_for_cleanup(task.name)
+
+
+async def test_new_scheduler_resumes_on_source(nodes: Pair) -> None:
+    source, target = nodes
+    task = await source.start_task(count_steps)
+    start_migration(source, target, task.name)
+    await target.expect_phase("arrived")
+    for node in nodes:
+        node.command(PruneSnapshots, name="", keep=())
     assert_intact(await source.result(task))
     await target.wait_for_cleanup(task.name)
 

@@ -211,7 +211,7 @@ async def test_new_scheduler_reports_restart(cluster):
     client = await cluster.start()
     await cluster.disconnect()
     await cluster.start_scheduler()
-    await assert_lost(cluster, client, "scheduler was restarted at")
+    await assert_lost(cluster, client, "scheduler was restarted")
 
 
 async def test_stopped_cluster_ends_calls(cluster):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dask
 import pytest
-from distributed import Worker, get_worker
+from distributed import Worker, get_worker, metrics
 
 from computemesh.node_agent.worker.dask_compat import intercept_close
 from computemesh.node_agent.worker.reconnect import DetachedTasks
@@ -38,7 +38,7 @@ async def reconnect_laptop(cluster: Mesh, cancelled: list[str] | None = None) ->
     if cancelled is not None:
         cluster.scheduler.handlers["mesh_can_reattach"] = lambda node, keys: True
     detached = DetachedTasks((cancelled if cancelled is not None else []).append)
-    assert await detached.detach(cluster.workers["laptop"])
+    assert await detached.detach(cluster.workers["laptop"], metrics.time())
     worker = Worker(cluster.scheduler.address, name="laptop", nthreads=2)
     detached.attach(worker)
     await cluster.cluster.start_worker(worker)
@@ -134,7 +134,9 @@ async def test_unstoppable_task_rejects_worker():
         duplicable = cluster.client.submit(held, 6, "first", **PREFER_LAPTOP)
         await disconnect_laptop(cluster)
         await async_wait_for(lambda: len(cluster.workers["desk"].state.executing) == 2)
-        assert not await DetachedTasks(lambda _: None).detach(cluster.workers["laptop"]), "the query is denied"
+        assert not await DetachedTasks(lambda _: None).detach(cluster.workers["laptop"], metrics.time()), (
+            "the query is denied"
+        )
         with pytest.raises(RuntimeError, match="failed to start"):
             await reconnect_laptop(cluster, [])
         first.set()
