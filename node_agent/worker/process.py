@@ -102,7 +102,7 @@ class _WorkerProcess:
         directory = config.migration_directory
         self._migratable = MigratableProcessClient(Path(directory), channel.notify) if directory else None
         self._executor = ProcessExecutorPlugin(confinement=config.confinement, migratable=self._migratable)
-        self._task_logs, self._env_vars = TaskLogPlugin(), EnvVarsPlugin()
+        self._task_logs = TaskLogPlugin()
         self._workspace = WorkspacePlugin(sandboxed=config.confinement is not None)
 
     async def run(self) -> WorkerExit:
@@ -168,7 +168,7 @@ class _WorkerProcess:
                 DigestPlugin(),
                 ComparisonPlugin(),
                 ResultPiecesPlugin(),
-                self._env_vars,
+                EnvVarsPlugin(),
                 RecallPlugin(),
             ),
         )
@@ -205,7 +205,6 @@ class _WorkerProcess:
             while True:
                 if not await failover.wait_for_scheduler():
                     return lost_at
-                self._env_vars.setup(self._worker)  # The new scheduler counts its versions from the start.
                 if await failover.register():
                     break
             self._closing = dask_compat.intercept_close(self._worker)
