@@ -100,7 +100,7 @@ def install() -> None:
             await ClientFailover(client, settings).start()
 
     ensure_connected.has_failover = True  # type: ignore[attr-defined]
-    Client._ensure_connected = ensure_connected  # type: ignore[method-assign, assignment]
+    Client._ensure_connected = ensure_connected  # type: ignore[method-assign]
 
 
 class CrashCounter:
@@ -144,7 +144,7 @@ class ClientFailover:
         self._client: Any = client
         self._settings, self._address = settings, settings.get_address()
         self._stream: Any = client.scheduler_comm
-        self._calls: Any = client.rpc(self._client.scheduler.address)
+        self._calls: Any = client.rpc(client.scheduler.address)  # type: ignore[union-attr]
         self._scheduler_id, self._max_restarts, self._restarts = "", 0, 0
         self.journal = GraphJournal()
         self._topics: set[str] = set()
@@ -232,7 +232,7 @@ class ClientFailover:
             self._stream.send(message)
 
     async def _keep(self, future: Future[Any]) -> None:
-        await future._state.wait()
+        await future._state.wait()  # type: ignore[union-attr]
         del self._detached[future.key]
 
     def _end(self, reason: str = "") -> None:
@@ -388,8 +388,8 @@ class ClientFailover:
             except BaseException:
                 comm.abort()
                 raise
-        stream = BatchedSend(interval="10ms", loop=client.loop)  # type: ignore[no-untyped-call]
-        stream.start(comm)  # type: ignore[no-untyped-call]
+        stream = BatchedSend(interval="10ms", loop=client.loop)
+        stream.start(comm)
         return stream
 
     def _restore(self, keys: list[Key]) -> None:

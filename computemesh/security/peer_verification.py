@@ -146,7 +146,7 @@ class _TLSConnector(tcp.TLSConnector):
 
         def connect_to_scheduler() -> Awaitable[Comm]:
             # Dask's objects keep the address that they were created with, also after the scheduler has moved.
-            return connect(failover.get_address().removeprefix(self.prefix), deserialize, **connection_args)  # type: ignore[no-untyped-call, no-any-return]
+            return connect(failover.get_address().removeprefix(self.prefix), deserialize, **connection_args)  # type: ignore[no-untyped-call]
 
         if (reconnector := connection_args.get(RECONNECTOR_ARGUMENT)) is None:
             return await connect_to_scheduler()

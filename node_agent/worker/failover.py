@@ -86,7 +86,7 @@ class WorkerFailover:
                 self._address = address
                 if scheduler_id != self._scheduler_id:
                     logger.info("The scheduler has moved to %s", address)
-                    stream.abort()  # type: ignore[no-untyped-call]
+                    stream.abort()
 
     async def wait_for_scheduler(self) -> bool:
         """Wait after a lost connection until a scheduler responds. Return whether it is a new one."""
@@ -192,7 +192,7 @@ class WorkerFailover:
     async def _send_heartbeat(self) -> None:
         start, self._heartbeat = time.monotonic(), asyncio.create_task(self._worker.heartbeat())
         await asyncio.wait([self._heartbeat])
-        is_connected = self._connected and not self._worker.batched_stream.closed()  # type: ignore[no-untyped-call]
+        is_connected = self._connected and not self._worker.batched_stream.closed()
         while is_connected and self._events and self._events[0][0] < start - OUTPUT_RETENTION:
             self._events.popleft()
 

@@ -46,7 +46,7 @@ def is_barrier(key: Key) -> bool:
 
 def materialize(expression: Serialized) -> tuple[dict[Key, GraphNode], dict[str, dict[Key, Any]]]:
     """Return the tasks and the annotations of a serialized graph."""
-    return _materialize_graph(deserialize(expression.header, expression.frames), False)  # type: ignore[no-untyped-call, return-value]
+    return _materialize_graph(deserialize(expression.header, expression.frames), False)
 
 
 @contextmanager
@@ -89,7 +89,7 @@ def create_tasks(
     unwanted = [key for key in tasks if scheduler.tasks.get(key) not in wanted]
     scheduler._create_taskstate_from_graph(
         start=metrics.time(),
-        dsk=tasks,  # type: ignore[arg-type]
+        dsk=tasks,
         keys=set(tasks),
         ordered=order,
         client=client,
