@@ -9,14 +9,17 @@ from contextlib import contextmanager
 from typing import Any
 
 import dask.order
-from dask._task_spec import GraphNode
+from dask._task_spec import Alias, GraphNode, Task
 from dask.typing import Key
 from distributed import metrics
 from distributed.protocol import Serialized, deserialize, pickle
 from distributed.scheduler import Recs, Scheduler, TaskState, WorkerState, _materialize_graph
 from distributed.shuffle._core import ShuffleRunSpec, id_from_key
 
+from computemesh.protocol.failover import raise_lost
 from computemesh.scheduler_plugin.compat.adapter import SchedulerAdapter
+
+Tasks = dict[Key, GraphNode]
 
 
 def use_unique_run_ids() -> None:
@@ -37,6 +40,11 @@ def ignore_unknown_spans(adapter: SchedulerAdapter) -> None:
             original(ws, {labels: value for labels, value in data.items() if labels[1] in spans.spans})
 
         adapter.patches.patch_method(spans, "heartbeat", heartbeat)
+
+
+def is_alias(task: GraphNode | None) -> bool:
+    """Return whether a task only renames another one."""
+    return isinstance(task, Alias)
 
 
 def is_barrier(key: Key) -> bool:
@@ -133,6 +141,16 @@ def add_replica(scheduler: Scheduler, ts: TaskState, ws: WorkerState, typename: 
     scheduler.add_replica(ts, ws)
     if is_actor:
         ws.actors.add(ts)
+
+
+def make_placeholder(key: Key, message: str) -> GraphNode:
+    """Return a task that fails with `message`, for a value that cannot be computed again."""
+    return Task(key, raise_lost, message)
+
+
+def is_placeholder(ts: TaskState) -> bool:
+    """Return whether a task comes from `make_placeholder`."""
+    return isinstance(ts.run_spec, Task) and ts.run_spec.func is raise_lost
 
 
 def set_error(ts: TaskState, error: Exception) -> None:

@@ -15,7 +15,6 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 from weakref import WeakValueDictionary
 
-from dask._task_spec import Task
 from dask.typing import Key
 from distributed.scheduler import Recs, TaskState, WorkerState
 from distributed.utils import offload
@@ -29,15 +28,14 @@ from computemesh.protocol.failover import (
     Inventory,
     RunningAttempt,
     StoredResult,
-    raise_lost,
 )
 from computemesh.scheduler_plugin.compat import restore, task_state
 from computemesh.scheduler_plugin.compat.adapter import SchedulerAdapter, WorkerMessage
+from computemesh.scheduler_plugin.compat.restore import Tasks
 from computemesh.scheduler_plugin.hooks import Hook
 from computemesh.scheduler_plugin.placement.constraints import ConstraintIndex
 from computemesh.scheduler_plugin.recovery.graphs import (
     Graph,
-    Tasks,
     find_needed,
     find_shuffles,
     load_graphs,
@@ -293,7 +291,7 @@ class Adoption:
         needed = find_needed(tasks, active, self._is_available)
         referenced = {*keys, *(dependency for task in tasks.values() for dependency in task.dependencies)}
         lost = {key: _explain_loss(key, key in abandoned) for key in referenced if not self._is_defined(tasks, key)}
-        tasks |= {key: Task(key, raise_lost, text) for key, text in lost.items()}
+        tasks |= {key: restore.make_placeholder(key, text) for key, text in lost.items()}
         self._restoring = True
         try:
             recommendations = self._create_tasks(client, loaded, tasks, owned)
@@ -388,7 +386,7 @@ class Adoption:
         scheduler = self._scheduler
         for key in filter(self._restored.__contains__, who_has):
             ts = scheduler.tasks.get(key)
-            if ts is not None and isinstance(ts.run_spec, Task) and ts.run_spec.func is raise_lost:
+            if ts is not None and restore.is_placeholder(ts):
                 restore.turn_into_data(ts)
             elif ts is not None and not ts.waiters and ts.who_wants == {scheduler.clients.get(HOLDER)}:
                 for ws in [ws for ws in ts.who_has or () if ws.address not in who_has[key]]:

@@ -6,19 +6,17 @@ Submitting the graphs one by one would compute released inputs again, although o
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from dask._task_spec import Alias, GraphNode
 from dask.typing import Key
 
 from computemesh.protocol.failover import GraphMessage
 from computemesh.scheduler_plugin.compat import restore
+from computemesh.scheduler_plugin.compat.restore import Tasks
 
 logger = logging.getLogger("computemesh.scheduler_plugin")
-
-Tasks = dict[Key, GraphNode]
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,9 +66,7 @@ def merge_graphs(graphs: Sequence[Graph], keys: Iterable[Key]) -> tuple[Tasks, l
     return tasks, owned
 
 
-def find_needed(
-    tasks: Mapping[Key, GraphNode], keys: Iterable[Key], is_available: Callable[[Key], bool] = lambda key: False
-) -> set[Key]:
+def find_needed(tasks: Tasks, keys: Iterable[Key], is_available: Callable[[Key], bool] = lambda key: False) -> set[Key]:
     """Return `keys` and their direct and indirect dependencies, without available keys and what only those need."""
     needed: set[Key] = set()
     pending = list(keys)
@@ -82,14 +78,14 @@ def find_needed(
     return needed
 
 
-def find_shuffles(tasks: Mapping[Key, GraphNode]) -> dict[Key, tuple[set[Key], set[Key]]]:
+def find_shuffles(tasks: Tasks) -> dict[Key, tuple[set[Key], set[Key]]]:
     """Return the transfer tasks and the output tasks of each P2P shuffle, by the key of its barrier."""
     shuffles: dict[Key, tuple[set[Key], set[Key]]] = {key: (set(), set()) for key in tasks if restore.is_barrier(key)}
     for barrier, (transfers, _) in shuffles.items():
         pending = list(tasks[barrier].dependencies)
         while pending:
             transfers.add(key := pending.pop())
-            if isinstance(tasks.get(key), Alias):  # A fused transfer task reaches its barrier through an alias.
+            if restore.is_alias(tasks.get(key)):  # A fused transfer task reaches its barrier through an alias.
                 pending += tasks[key].dependencies
     for key, task in tasks.items() if shuffles else ():
         for barrier in shuffles.keys() & task.dependencies:
