@@ -203,7 +203,7 @@ class ClientFailover:
                 self._topics.add(message["topic"])
             case "unsubscribe-topic":
                 self._topics.discard(message["topic"])
-            case "client-desires-keys" if message["client"] == _FIRE_AND_FORGET:
+            case "client-desires-keys" if message.get("client") == _FIRE_AND_FORGET:
                 for key in message["keys"]:
                     if key in self._client.futures and key not in self._detached:
                         self._detached[key] = asyncio.create_task(self._keep(Future(key, self._client)))
