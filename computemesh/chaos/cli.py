@@ -6,8 +6,8 @@ from typing import TypeVar
 
 import click
 
-from computemesh.chaos.schedule import Fault
-from computemesh.chaos.workloads import WORKLOADS, Workload
+from computemesh.chaos.schedule import Fault, list_faults
+from computemesh.chaos.workloads import WORKLOADS, Workload, list_workloads
 from computemesh.exceptions import ConfigurationError
 from computemesh.utils.cli_options import with_json
 
@@ -20,7 +20,21 @@ def commands() -> None:
 
 
 @commands.command(hidden=True)
-@click.option("--nodes", type=click.IntRange(2, 50), default=4, show_default=True, help="Number of nodes.")
+@click.option("--nodes", type=click.IntRange(2, 50), help="Number of nodes.  [default: 4, or 3 with several drivers]")
+@click.option(
+    "--drivers",
+    type=click.Choice([1, 3, 5]),
+    default=1,
+    show_default=True,
+    help="Number of drivers. Several drivers require root and PostgreSQL's server programs.",
+)
+@click.option(
+    "--election",
+    type=click.Choice(["postgresql", "etcd"]),
+    default="postgresql",
+    show_default=True,
+    help="The service in which several drivers elect their leader.",
+)
 @click.option("--minutes", type=click.FloatRange(0.1), default=3.0, show_default=True, help="Duration of the run.")
 @click.option("--seed", type=int, default=None, help="Seed of the fault schedule.  [default: random]")
 @click.option("--only", default="", metavar="FAULTS", help=f"Comma-separated faults to inject: {', '.join(Fault)}.")
@@ -28,14 +42,22 @@ def commands() -> None:
     "--workload",
     default="",
     metavar="NAMES",
-    help=f"Comma-separated workloads: {', '.join(WORKLOADS)}.  [default: all]",
+    help=f"Comma-separated workloads: {', '.join(WORKLOADS)}.",
 )
 @click.option(
     "--min-healthy", type=click.IntRange(0), default=1, show_default=True, help="Minimum number of healthy nodes."
 )
 @with_json
 def chaos(
-    nodes: int, minutes: float, seed: int | None, only: str, workload: str, min_healthy: int, as_json: bool
+    nodes: int | None,
+    drivers: int,
+    election: str,
+    minutes: float,
+    seed: int | None,
+    only: str,
+    workload: str,
+    min_healthy: int,
+    as_json: bool,
 ) -> None:
     """Test fault tolerance on a temporary local mesh.
 
@@ -45,16 +67,23 @@ def chaos(
     from computemesh.chaos.session import ChaosConfig, run_chaos
     from computemesh.testing import network
 
+    nodes, etcd, reason = nodes or (4 if drivers == 1 else 3), election == "etcd", network.unavailable_reason()
+    if drivers == 1 and etcd:
+        raise ConfigurationError("--election etcd needs several drivers. Add --drivers 3.")
+    if drivers > 1 and reason:
+        raise ConfigurationError(f"Cannot run --drivers {drivers}: {reason}.")
     if min_healthy >= nodes:
         raise ConfigurationError(f"--min-healthy {min_healthy} must be less than --nodes {nodes}.")
     config = ChaosConfig(
         nodes=nodes,
         minutes=minutes,
         seed=randrange(10_000) if seed is None else seed,
-        faults=_select_faults(only, network.unavailable_reason()),
-        workloads=_select_workloads(workload),
+        faults=_select_faults(only, list_faults(drivers, etcd, default=not only), reason),
+        workloads=_select_workloads(workload, list_workloads(drivers, default=not workload)),
         min_healthy=min_healthy,
-        use_namespaces=not network.unavailable_reason(),
+        use_namespaces=not reason,
+        drivers=drivers,
+        etcd=etcd,
     )
     sys.exit(0 if run_chaos(config, as_json) else 1)
 
@@ -68,11 +97,11 @@ def _parse_choices(text: str, choices: dict[str, T], option: str) -> tuple[T, ..
     return tuple(choices[name] for name in names) or tuple(choices.values())
 
 
-def _select_faults(option_value: str, reason: str) -> tuple[Fault, ...]:
+def _select_faults(option_value: str, choices: tuple[Fault, ...], reason: str) -> tuple[Fault, ...]:
     """Parse ``--only``. Skip faults that need network namespaces if there is a `reason` why those are unavailable."""
     from computemesh.chaos.faults import PRIVILEGED_FAULTS
 
-    selected = _parse_choices(option_value, {fault.value: fault for fault in Fault}, "--only")
+    selected = _parse_choices(option_value, {fault.value: fault for fault in choices}, "--only")
     skipped = [fault for fault in selected if fault in PRIVILEGED_FAULTS] if reason else []
     if not skipped:
         return selected
@@ -82,9 +111,9 @@ def _select_faults(option_value: str, reason: str) -> tuple[Fault, ...]:
     return tuple(fault for fault in selected if fault not in skipped)
 
 
-def _select_workloads(option_value: str) -> tuple[Workload, ...]:
+def _select_workloads(option_value: str, choices: tuple[Workload, ...]) -> tuple[Workload, ...]:
     """Parse ``--workload``. Skip workloads with missing dependencies, or fail if the user named them."""
-    selected = _parse_choices(option_value, WORKLOADS, "--workload")
+    selected = _parse_choices(option_value, {workload.name: workload for workload in choices}, "--workload")
     for workload in selected:
         if workload.missing_modules:
             text = (

@@ -6,19 +6,19 @@ one of the strings in `computemesh.chaos.schedule.FAULT_SPECS`, such as ``"worke
 
 from __future__ import annotations
 
-import os
 import signal
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from functools import partial
 
 import psutil
 from distributed import Client
 
-from computemesh.chaos.cluster import NODE_MEMORY, ChaosMesh
+from computemesh.chaos.cluster import DATABASE, ETCD, NODE_MEMORY, ChaosMesh
 from computemesh.chaos.schedule import Fault, Injection
-from computemesh.testing import DRIVER, command_line, run_cli, wait_for
+from computemesh.testing import command_line, run_cli, wait_for
 from computemesh.testing.relay import LinkConditions
 
 HOG_MEMORY = 1.5 * NODE_MEMORY
@@ -29,6 +29,8 @@ HOG_KILL_TIMEOUT = 10.0
 """Seconds after the end of the fault within which the node must kill the memory hog."""
 ORPHAN_TIMEOUT = 20.0
 """Seconds within which the descendants of a killed agent must exit."""
+MOVE_TIMEOUT = 60.0
+"""Seconds within which a scheduler must leave an offline driver, or a leader must agree to step down."""
 
 
 @contextmanager
@@ -38,9 +40,7 @@ def kill(mesh: ChaosMesh, node: str, variant: str, client: Client) -> Iterator[s
     worker = [process for process in running if "computemesh.node_agent.worker" in command_line(process)]
     agent = [process for process in running if process.pid == mesh.processes[node].pid]
     targets = {"worker": worker, "agent": agent, "machine": running}[variant]
-    for process in targets:
-        with suppress(psutil.NoSuchProcess):
-            process.kill()
+    _send_signal(targets, signal.SIGKILL)
     description = f"all {len(running)} processes" if variant == "machine" else f"the {variant}"
     try:
         yield f"sent SIGKILL to {description}"
@@ -55,16 +55,8 @@ def kill(mesh: ChaosMesh, node: str, variant: str, client: Client) -> Iterator[s
 def suspend(mesh: ChaosMesh, node: str, variant: str, client: Client) -> Iterator[str]:
     """Simulate system sleep with SIGSTOP. The kernel still acknowledges TCP packets."""
     stopped = mesh.tree(node)
-    for process in stopped:
-        with suppress(ProcessLookupError):
-            os.kill(process.pid, signal.SIGSTOP)
-    try:
+    with _stopped(stopped):
         yield f"sent SIGSTOP to all {len(stopped)} processes"
-    finally:
-        for process in stopped:
-            if process.is_running():
-                with suppress(ProcessLookupError):
-                    os.kill(process.pid, signal.SIGCONT)
 
 
 @contextmanager
@@ -169,14 +161,126 @@ def pause_node(mesh: ChaosMesh, node: str, variant: str, client: Client) -> Iter
 
 
 @contextmanager
-def kill_driver(mesh: ChaosMesh, node: str, variant: str, client: Client) -> Iterator[str]:
-    """Kill the driver. On exit, a new driver reconnects to the running scheduler."""
-    with mesh.driver_lock:
-        mesh.stop(DRIVER, signal.SIGKILL)
-        try:
-            yield "sent SIGKILL to the driver"
-        finally:
-            mesh.start_driver()
+def fail_leader(mesh: ChaosMesh, node: str, variant: str, client: Client) -> Iterator[str]:
+    """Apply a fault to the leader, or to the only driver."""
+    with _fail_driver(mesh, mesh.locate_leader(), variant) as description:
+        yield description
+
+
+@contextmanager
+def fail_host(mesh: ChaosMesh, node: str, variant: str, client: Client) -> Iterator[str]:
+    """Apply a fault to the driver that runs a user's scheduler."""
+    driver, user = _select_scheduler(mesh, node)
+    with _fail_driver(mesh, driver, variant) as description:
+        yield f"{description}, which runs the scheduler of {user}"
+
+
+@contextmanager
+def force_failover(mesh: ChaosMesh, node: str, variant: str, client: Client) -> Iterator[str]:
+    """Like `fail_host`, but keep the fault until the scheduler is assigned to another driver."""
+    driver, user = _select_scheduler(mesh, node)
+
+    def has_moved() -> bool:
+        return all(cluster.driver != mesh.get_address(driver) for cluster in mesh.api.clusters())
+
+    with _fail_driver(mesh, driver, variant) as description:
+        yield f"{description}, which runs the scheduler of {user}"
+        wait_for(has_moved, f"the scheduler of {user} to leave {driver}", MOVE_TIMEOUT)
+
+
+def _select_scheduler(mesh: ChaosMesh, node: str) -> tuple[str, str]:
+    """Return a driver and the user of a scheduler on it. The seed determines `node`, and therefore the user."""
+    users = list(mesh.users)
+    return mesh.locate_scheduler(users[mesh.nodes.index(node) % len(users)])
+
+
+@contextmanager
+def _fail_driver(mesh: ChaosMesh, driver: str, variant: str) -> Iterator[str]:
+    """Kill, stop or isolate a driver. Any other variant lists the hosts from which the driver is partitioned."""
+    with mesh.locks[driver], ExitStack() as revert:
+        match variant:
+            case "process":
+                mesh.stop(driver, signal.SIGKILL)
+                revert.callback(mesh.launch_driver, driver)
+                yield f"sent SIGKILL to the main process of {driver}"
+            case "machine":
+                revert.callback(mesh.launch_driver, driver)
+                if driver in mesh.hosts:  # A machine without power does not close its connections.
+                    mesh.hosts[driver].unplug()
+                    revert.callback(mesh.hosts[driver].plug_in)
+                # A process can start a child before it is killed.
+                while mesh.tree(driver):
+                    mesh.kill(driver)
+                yield f"sent SIGKILL to all processes of {driver}"
+            case "stop":
+                revert.enter_context(_stopped(mesh.tree(driver)))
+                yield f"sent SIGSTOP to all processes of {driver}"
+            case _:
+                groups = {"isolate": list(mesh.hosts), "drivers": list(mesh.drivers), "nodes": mesh.nodes}
+                names = [name for word in variant.split() for name in groups.get(word, [word])]
+                names = [name for name in names if name != driver and name in mesh.hosts]
+                revert.enter_context(mesh.hosts[driver].partitioned(mesh.hosts[name] for name in names))
+                yield f"partitioned {'all hosts' if variant == 'isolate' else ', '.join(names)} from {driver}"
+
+
+@contextmanager
+def fail_scheduler(mesh: ChaosMesh, node: str, variant: str, client: Client) -> Iterator[str]:
+    """Kill or stop a user's scheduler."""
+    _, user = _select_scheduler(mesh, node)
+
+    def find() -> list[psutil.Process]:
+        with suppress(psutil.NoSuchProcess):
+            outermost = mesh.scheduler_process(user)
+            return [outermost, *outermost.children(recursive=True)]
+        return []
+
+    processes: list[psutil.Process] = wait_for(find, f"the scheduler of {user}")
+    if variant == "kill":
+        _send_signal(processes, signal.SIGKILL)
+        yield f"sent SIGKILL to the scheduler of {user}"
+    else:
+        with _stopped(processes):
+            yield f"sent SIGSTOP to the scheduler of {user}"
+
+
+@contextmanager
+def fail_server(name: str, mesh: ChaosMesh, node: str, variant: str, client: Client) -> Iterator[str]:
+    """Kill, stop or isolate PostgreSQL or etcd."""
+    server = mesh.servers[name]
+    with mesh.locks[name], ExitStack() as revert:
+        if variant == "kill":
+            server.kill()
+            revert.callback(server.start)
+            yield "sent SIGKILL to the server"
+        elif variant == "stop":
+            server.suspend()
+            revert.callback(server.resume)
+            yield "sent SIGSTOP to the server"
+        else:
+            revert.enter_context(mesh.hosts[name].partitioned(mesh.hosts[driver] for driver in mesh.drivers))
+            yield "partitioned the server from all drivers"
+
+
+@contextmanager
+def step_down(mesh: ChaosMesh, node: str, variant: str, client: Client) -> Iterator[str]:
+    """Make the leader step down. A new leader refuses this until it knows of a follower."""
+    response: dict[str, str] = wait_for(lambda: mesh.api.post("/v1/step-down"), "a step-down", MOVE_TIMEOUT)
+    yield f"the leader {response['previous']} stepped down"
+
+
+@contextmanager
+def _stopped(processes: Sequence[psutil.Process]) -> Iterator[None]:
+    _send_signal(processes, signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        _send_signal(processes, signal.SIGCONT)
+
+
+def _send_signal(processes: Sequence[psutil.Process], number: int) -> None:
+    for process in processes:
+        with suppress(psutil.NoSuchProcess):
+            process.send_signal(number)
 
 
 FAULTS: dict[Fault, Callable[[ChaosMesh, str, str, Client], AbstractContextManager[str]]] = {
@@ -191,7 +295,15 @@ FAULTS: dict[Fault, Callable[[ChaosMesh, str, str, Client], AbstractContextManag
     Fault.MEMORY: exhaust_memory,
     Fault.CLOCK: shift_clock,
     Fault.OWNER: pause_node,
-    Fault.DRIVER: kill_driver,
+    Fault.DRIVER: fail_leader,
+    Fault.SCHEDULER: fail_scheduler,
+    Fault.LEADER: fail_leader,
+    Fault.SPLIT: fail_leader,
+    Fault.HOST: fail_host,
+    Fault.FAILOVER: force_failover,
+    Fault.DATABASE: partial(fail_server, DATABASE),
+    Fault.ETCD: partial(fail_server, ETCD),
+    Fault.STEP_DOWN: step_down,
 }
 PRIVILEGED_FAULTS = frozenset({Fault.DISCONNECT, Fault.PARTITION, Fault.DELAY, Fault.LOSS, Fault.STALL, Fault.DISK})
 """Faults that need a network namespace or a tmpfs per node, and therefore root."""

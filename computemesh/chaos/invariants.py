@@ -1,4 +1,4 @@
-"""Checks after a chaos run: no leaked scheduler state, no state errors in the logs, and no leaked processes.
+"""Checks after a chaos run: no leaked scheduler state, no errors in the logs, and no leaked processes.
 
 Functions with a `dask_scheduler` parameter are called through `Client.run_on_scheduler`.
 """
@@ -23,6 +23,7 @@ INVALID_STATE_PATTERN = re.compile(
     r"AssertionError|InvalidTransition|InvalidTaskState|RecommendationsConflict|TransitionCounterMaxExceeded"
 )
 """Exceptions that Dask and the plugin log when their state is inconsistent."""
+TRACEBACK_PATTERN = re.compile(r"Traceback \(most recent call last\):\n(?:[ \t].*\n)*(.*)")
 PLUGIN_TASK_INDEXES = (
     "placement.constraints.by_key",
     "placement.constraints.waiting",
@@ -99,6 +100,18 @@ def find_state_errors(files: Iterable[Path]) -> Iterator[str]:
                 yield f"{file}:{number}: {line.strip()}"
 
 
+def find_tracebacks(files: Iterable[Path]) -> Iterator[str]:
+    """Yield the location and the exception of each distinct traceback in the logs."""
+    seen = set()
+    for file in files:
+        text = file.read_text("utf-8", "replace")
+        for match in TRACEBACK_PATTERN.finditer(text):
+            if match[0] not in seen:
+                seen.add(match[0])
+                line = text.count("\n", 0, match.start()) + 1
+                yield f"{file}:{line}: traceback of {match[1][:300]}"
+
+
 def find_leaked_processes(group: ProcessGroup, machines: Iterable[str]) -> list[str]:
     """Wait for all processes on `machines` to exit, and describe those that remain."""
     names = list(machines)
@@ -106,7 +119,7 @@ def find_leaked_processes(group: ProcessGroup, machines: Iterable[str]) -> list[
         wait_for(lambda: not any(group.tree(machine) for machine in names), "all processes to exit", EXIT_TIMEOUT)
     except WaitTimeoutError:
         return [
-            f"process {process.pid} of {machine} outlived its agent: {' '.join(process.cmdline()[:5])}"
+            f"process {process.pid} of {machine} outlived the mesh: {' '.join(process.cmdline()[:5])}"
             for machine in names
             for process in group.tree(machine)
         ]

@@ -49,6 +49,11 @@ class ChaosPrinter:
         self._console.print(table)
         survived = f"{report.survived} of {report.injected} faults survived"
         self.print_message(f"\n{survived}, {report.migrations} migrations, {report.lost_seconds:.1f} s of work lost.")
+        if report.terms:
+            self.print_message(
+                f"{report.terms} terms, {report.scheduler_moves} scheduler moves, {report.acknowledged} acknowledged "
+                f"writes, {report.unavailable} requests failed because the mesh was unavailable."
+            )
         if report.violations:
             self._console.print(Text(f"\n{len(report.violations)} invariant violations:", "bold red"))
             for line in report.violations:

@@ -12,19 +12,22 @@ from pathlib import Path
 
 from distributed import Client
 
-from computemesh.chaos import invariants
-from computemesh.chaos.cluster import ChaosMesh
+from computemesh.chaos import invariants, stored_state
+from computemesh.chaos.api_workloads import ApiWorkloads
+from computemesh.chaos.cluster import DASK_USER, ChaosMesh
 from computemesh.chaos.faults import inject
-from computemesh.chaos.schedule import Injection
-from computemesh.chaos.workloads import Workload, WorkloadRound, count_starts
-from computemesh.exceptions import ComputeMeshError
-from computemesh.testing import DRIVER, ProcessExitedError
+from computemesh.chaos.schedule import NODE_FAULTS, Injection
+from computemesh.chaos.workloads import Workload, count_starts
+from computemesh.exceptions import ComputeMeshError, SchedulerRestartedError
+from computemesh.testing import ProcessExitedError, WaitTimeoutError, wait_for
 from computemesh.utils.errors import log_and_suppress
 
 ROUND_TIMEOUT = 150.0
 """Seconds after which a workload round counts as stuck. A round takes about 10 s without faults."""
+MAX_FAILED_ROUNDS = 5
+"""Number of failures after which a workload stops."""
 RECOVERY_TIMEOUT = 60.0
-"""Seconds after the end of a fault within which the node must accept tasks again."""
+"""Seconds after the end of a fault within which the node, or the whole mesh, must accept tasks again."""
 MIGRATION_INTERVAL, MIGRATION_TIMEOUT = 2.0, 60.0
 """Seconds between batches of migration requests, and the timeout of each request."""
 
@@ -62,10 +65,17 @@ class ChaosReport:
     workloads: dict[str, WorkloadStats]
     injected: int = 0
     survived: int = 0
-    """Number of faults from which the node recovered in time."""
+    """Number of faults from which the mesh recovered in time."""
     migrations: int = 0
     lost_seconds: float = 0.0
     """Total run time of failed attempts, as reported by ``mesh failures``."""
+    terms: int = 0
+    """Number of terms in the shared database. This and the next three counts are 0 with one driver."""
+    scheduler_moves: int = 0
+    acknowledged: int = 0
+    """Number of acknowledged writes, grants and batch jobs that were compared with the database."""
+    unavailable: int = 0
+    """Number of requests that failed during a fault because the mesh was unavailable."""
     violations: list[str] = field(default_factory=list)
 
 
@@ -86,6 +96,13 @@ class ChaosRunner:
         self._stop = threading.Event()
         self._changed = threading.Condition()
         self._faulty_nodes: set[int] = set()
+        self._unreverted = 0
+        self._recovered_at = 0.0
+        self._api_workloads = ApiWorkloads(mesh, self._has_fault_since, ROUND_TIMEOUT)
+
+    def _has_fault_since(self, start: float) -> bool:
+        with self._changed:
+            return bool(self._faulty_nodes) or self._recovered_at > start
 
     def _emit(self, source: str, node: str, text: str, violation: bool = False) -> None:
         with self._changed:
@@ -103,15 +120,18 @@ class ChaosRunner:
             If the mesh does not start.
         """
         mesh = self._mesh
-        mesh.start_driver()
-        mesh.start_nodes(*mesh.nodes)
+        mesh.start_all()
+        if mesh.database is not None:
+            stored_state.record_writers(mesh.database)
+            mesh.call_on(mesh.client_host, self._api_workloads.set_up)
         self._emit("mesh", "", f"{len(mesh.nodes)} nodes available")
-        with mesh.dask_client() as client:
+        with mesh.dask_client(mesh.users[DASK_USER]) as client:
             self._start = time.monotonic()
             threads = [
                 self._start_thread(workload.name, self._run_workload, client, workload) for workload in self._workloads
             ]
-            threads.append(self._start_thread("migrations", self._migrate_tasks, client))
+            if any(workload.name == "migration" for workload in self._workloads):
+                threads.append(self._start_thread("migrations", self._migrate_tasks, client))
             self._inject_all(client, min_healthy)
             self._stop.wait(max(0.0, self._start + seconds - time.monotonic()))
             self._stop.set()
@@ -125,13 +145,28 @@ class ChaosRunner:
         return self.report
 
     def shut_down_and_check(self) -> None:
-        """Shut the mesh down gracefully, then check for leaked processes and logged state errors."""
-        self._mesh.shut_down()
-        for line in invariants.find_leaked_processes(self._mesh, [DRIVER, *self._mesh.nodes]):
+        """Shut the mesh down gracefully, then check the processes, the database and the logs."""
+        mesh = self._mesh
+        if (result := mesh.stop_all()).returncode:
+            self._emit("mesh", "", f"`mesh down` failed: {result.stderr.strip()[-300:]}", violation=True)
+        for line in invariants.find_leaked_processes(mesh, [*mesh.drivers, *mesh.nodes]):
             self._emit("processes", "", line, violation=True)
-        self._mesh.close()
-        for line in invariants.find_state_errors(sorted(self._mesh.directory.rglob("*.log*"))):
+        if mesh.database is not None:
+            self._check_database(stored_state.read_state(mesh.database, mesh.directory / "database.json"))
+        mesh.close()
+        for line in invariants.find_state_errors(sorted(mesh.directory.rglob("*.log*"))):
             self._emit("state", "", line, violation=True)
+        patterns = [pattern for name in mesh.drivers for pattern in (f"{name}.log", f"{name}/logs/driver.log*")]
+        for line in invariants.find_tracebacks(file for pattern in patterns for file in mesh.directory.glob(pattern)):
+            self._emit("logs", "", line, violation=True)
+
+    def _check_database(self, state: stored_state.StoredState) -> None:
+        history, report = self._api_workloads.history, self.report
+        report.terms = len({record.term for record in state.records})
+        report.scheduler_moves = sum(record.kind == "scheduler-moved" for record in state.records)
+        report.acknowledged, report.unavailable = history.count_acknowledged(), self._api_workloads.unavailable
+        for line in stored_state.find_violations(state, history):
+            self._emit("database", "", line, violation=True)
 
     def _start_thread(self, source: str, function: Callable[..., None], *args: object) -> threading.Thread:
         """Call `function` in a new thread, and report any exception as a violation."""
@@ -143,56 +178,88 @@ class ChaosRunner:
                 self._emit(source, "", f"failed with {error!r}", violation=True)
 
         thread = threading.Thread(target=target, daemon=True)
-        thread.start()
+        self._mesh.call_on(self._mesh.client_host, thread.start)
         return thread
 
     def _inject_all(self, client: Client, min_healthy: int) -> None:
-        threads = []
+        threads, lag = [], 0.0
         for injection in self._injections:
-            time.sleep(max(0.0, self._start + injection.start - time.monotonic()))
+            time.sleep(max(0.0, self._start + lag + injection.start - time.monotonic()))
             with self._changed:
                 # On a busy machine, nodes recover more slowly than the schedule assumes.
                 self._changed.wait_for(partial(self._can_inject, injection, min_healthy))
                 self._faulty_nodes.add(injection.node)
+                self._unreverted += 1
                 self.report.injected += 1
+            if injection.starts_group:  # Keep the distance to the next fault, which may overlap with this one.
+                lag = time.monotonic() - self._start - injection.start
             threads.append(self._start_thread(injection.fault, self._inject, client, injection))
         for thread in threads:
             thread.join()
 
     def _can_inject(self, injection: Injection, min_healthy: int) -> bool:
+        if injection.starts_group:
+            return not self._faulty_nodes
         return (
             injection.node not in self._faulty_nodes and len(self._mesh.nodes) - len(self._faulty_nodes) > min_healthy
         )
 
     def _inject(self, client: Client, injection: Injection) -> None:
-        node, survived = self._mesh.nodes[injection.node], False
+        node, survived = self._mesh.nodes[injection.node] if injection.fault in NODE_FAULTS else "", False
         try:
-            with inject(self._mesh, injection, client) as description:
-                self._emit(injection.fault, node, f"{description}, for {injection.duration:g} s")
-                time.sleep(injection.duration)
-            end = time.monotonic()
-            self._mesh.wait_for_workers(node, timeout=RECOVERY_TIMEOUT)
-            self._emit(injection.fault, node, f"reverted; node recovered after {time.monotonic() - end:.1f} s")
+            try:
+                with inject(self._mesh, injection, client) as description:
+                    self._emit(injection.fault, node, f"{description}, for {injection.duration:g} s")
+                    time.sleep(injection.duration)
+            finally:
+                with self._changed:
+                    self._unreverted -= 1
+                    self._changed.notify_all()
+            seconds = self._wait_for_recovery(client, injection)
+            self._emit(injection.fault, node, f"reverted; recovered after {seconds:.1f} s")
             survived = True
         except (ComputeMeshError, ProcessExitedError, OSError, subprocess.SubprocessError) as error:
             self._emit(injection.fault, node, _format_error(error), violation=True)
         finally:
             with self._changed:
                 self.report.survived += survived
+                self._recovered_at = time.monotonic()
                 self._faulty_nodes.discard(injection.node)
                 self._changed.notify_all()
+
+    def _wait_for_recovery(self, client: Client, injection: Injection) -> float:
+        """Wait for the fault's node. With several drivers, wait for the whole mesh. Return the seconds that it took."""
+        mesh, whole_mesh = self._mesh, len(self._mesh.drivers) > 1
+        with self._changed:
+            self._changed.wait_for(lambda: not (whole_mesh and self._unreverted))
+        start = time.monotonic()
+        if whole_mesh:
+            wait_for(mesh.check_recovered, "the mesh to recover", RECOVERY_TIMEOUT)
+        else:
+            mesh.wait_for_workers(mesh.nodes[injection.node], timeout=RECOVERY_TIMEOUT)
+        if whole_mesh or injection.fault not in NODE_FAULTS:
+            future = client.submit(abs, -1, pure=False, priority=1)
+            try:
+                wait_for(future.done, "a new task to finish", RECOVERY_TIMEOUT)
+                future.result(RECOVERY_TIMEOUT)
+            finally:
+                future.release()
+        return time.monotonic() - start
 
     def _migrate_tasks(self, client: Client) -> None:
         """Migrate tasks continuously, so that faults hit every phase of a migration."""
         while not self._stop.wait(MIGRATION_INTERVAL):
-            for key in client.run_on_scheduler(invariants.migratable_tasks):
+            keys: list[str] = []
+            with log_and_suppress(SchedulerRestartedError):
+                keys = client.run_on_scheduler(invariants.migratable_tasks)
+            for key in keys:
                 # The task may have finished, or no other node may be available.
                 with log_and_suppress(ComputeMeshError):
                     self._mesh.api.post("/v1/migrate", {"key": key}, timeout=MIGRATION_TIMEOUT)
 
     def _run_workload(self, client: Client, workload: Workload) -> None:
         stats, number = self.report.workloads[workload.name], 0
-        while not self._stop.is_set() and not stats.stuck:
+        while not self._stop.is_set() and not stats.stuck and stats.failed < MAX_FAILED_ROUNDS:
             number += 1
             start_log = self._mesh.shared / f"{workload.name}-{number}"
             start_log.touch()
@@ -206,6 +273,8 @@ class ChaosRunner:
 
     def _run_round(self, client: Client, workload: Workload, start_log: Path, stats: WorkloadStats) -> str:
         """Run the workload once. Return a description of the failure, or an empty string."""
+        if workload.submit is None:
+            return self._run_api_round(workload, start_log, stats)
         current = None
         try:
             current = workload.submit(client, str(start_log))
@@ -222,19 +291,32 @@ class ChaosRunner:
             # An exception's traceback would keep the future alive.
             if current is not None:
                 current.future.release()
-        return _check_round(current, result, count_starts(start_log), stats)
+        return _check_round(current.expected, current.tasks, result, count_starts(start_log), stats)
+
+    def _run_api_round(self, workload: Workload, start_log: Path, stats: WorkloadStats) -> str:
+        try:
+            result, expected, tasks = self._api_workloads.rounds[workload.name](start_log)
+        except (WaitTimeoutError, subprocess.TimeoutExpired) as error:
+            stats.stuck += 1
+            return f"stuck: {error}"
+        except Exception as error:
+            stats.failed += 1
+            return f"failed with {error!r}"
+        return _check_round(expected, tasks, result, count_starts(start_log), stats)
 
 
-def _check_round(current: WorkloadRound, result: object, start_counts: dict[str, int], stats: WorkloadStats) -> str:
+def _check_round(
+    expected: object, tasks: int, result: object, start_counts: dict[str, int], stats: WorkloadStats
+) -> str:
     """Verify the result and update `stats`. Return a description of the failure, or an empty string."""
     stats.tasks += len(start_counts)
     stats.retries += sum(start_counts.values()) - len(start_counts)
-    if result != current.expected:
+    if result != expected:
         stats.failed += 1
-        return f"expected {str(current.expected)[:300]}, got {str(result)[:300]}"
-    if len(start_counts) != current.tasks:
+        return f"expected {str(expected)[:300]}, got {str(result)[:300]}"
+    if len(start_counts) != tasks:
         stats.failed += 1
-        return f"expected {current.tasks} tasks to start, got {len(start_counts)}"
+        return f"expected {tasks} tasks to start, got {len(start_counts)}"
     stats.passed += 1
     return ""
 

@@ -15,11 +15,12 @@ import psutil
 from computemesh.chaos.cluster import NODE_MEMORY, ChaosMesh
 from computemesh.chaos.report import ChaosPrinter
 from computemesh.chaos.runner import ChaosRunner
-from computemesh.chaos.schedule import Fault, build_schedule
-from computemesh.chaos.workloads import WORKLOADS, Workload
+from computemesh.chaos.schedule import Fault, build_schedule, list_faults
+from computemesh.chaos.workloads import Workload, list_workloads
 from computemesh.exceptions import ComputeMeshError, ConfigurationError
 from computemesh.testing import ProcessExitedError, network
 from computemesh.testing.migration_service import private_migration_service
+from computemesh.testing.services import find_postgres
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,14 +35,18 @@ class ChaosConfig:
     min_healthy: int  # Minimum number of nodes without a fault at any time.
     use_namespaces: bool
     """Whether each node gets its own network namespace and tmpfs."""
+    drivers: int = 1
+    etcd: bool = False
 
     @property
     def command(self) -> str:
         """The command that reproduces this run."""
         parts = [f"mesh chaos --nodes {self.nodes} --minutes {self.minutes:g} --seed {self.seed}"]
-        if set(self.faults) != set(Fault):
+        if self.drivers > 1:
+            parts.append(f"--drivers {self.drivers}{' --election etcd' if self.etcd else ''}")
+        if set(self.faults) != set(list_faults(self.drivers, self.etcd)):
             parts.append(f"--only {','.join(self.faults)}")
-        if len(self.workloads) != len(WORKLOADS):
+        if set(self.workloads) != set(list_workloads(self.drivers)):
             parts.append(f"--workload {','.join(workload.name for workload in self.workloads)}")
         if self.min_healthy != 1:
             parts.append(f"--min-healthy {self.min_healthy}")
@@ -60,8 +65,14 @@ def run_chaos(config: ChaosConfig, as_json: bool) -> bool:
         raise ConfigurationError(
             f"{config.nodes} nodes need {config.nodes * NODE_MEMORY / 1e9:g} GB of free memory. Reduce --nodes."
         )
+    if config.drivers > 1 and find_postgres() is None:
+        raise ConfigurationError("Several drivers need PostgreSQL's server programs. Install the package postgresql.")
+    if config.etcd and shutil.which("etcd") is None:
+        raise ConfigurationError("--election etcd needs the program etcd. Install the package etcd-server.")
     seconds = 60 * config.minutes
-    injections = build_schedule(config.seed, config.nodes, seconds, config.faults, config.min_healthy)
+    injections = build_schedule(
+        config.seed, config.nodes, seconds, config.faults, config.min_healthy, grouped=config.drivers > 1
+    )
     printer = ChaosPrinter(as_json)
     printer.print_message(
         f"{len(injections)} faults on {config.nodes} nodes within {config.minutes:g} min, seed {config.seed}"
@@ -77,7 +88,7 @@ def run_chaos(config: ChaosConfig, as_json: bool) -> bool:
             private_migration_service(),
             network.virtual_network() if config.use_namespaces else nullcontext() as lan,
         ):
-            mesh = ChaosMesh(directory, config.nodes, lan)
+            mesh = ChaosMesh(directory, config.nodes, lan, config.drivers, config.etcd)
             try:
                 runner = ChaosRunner(mesh, injections, config.workloads, printer.print_event)
                 runner.run(seconds, config.min_healthy)

@@ -41,7 +41,8 @@ class Workload:
     """A named workload. `submit` takes a client and the path of an empty start log, and starts one round."""
 
     name: str
-    submit: Callable[[Client, str], WorkloadRound]
+    submit: Callable[[Client, str], WorkloadRound] | None = None
+    """None for the workloads of `computemesh.chaos.api_workloads`, which need several drivers."""
     required_modules: tuple[str, ...] = ()
 
     @property
@@ -176,5 +177,14 @@ WORKLOADS = {
         Workload("tree", tree),
         Workload("loops", loops),
         Workload("migration", migration),
+        *map(Workload, ("named-job", "batch", "grants", "writes")),
     )
 }
+
+
+def list_workloads(drivers: int, default: bool = True) -> tuple[Workload, ...]:
+    """Return the default workloads, or else all possible workloads, of a mesh with this number of drivers."""
+    if drivers == 1:
+        return tuple(workload for workload in WORKLOADS.values() if workload.submit is not None)
+    expensive = ("join", "migration") if default else ()
+    return tuple(workload for workload in WORKLOADS.values() if workload.name not in expensive)

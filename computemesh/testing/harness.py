@@ -18,7 +18,7 @@ import psutil
 from computemesh.exceptions import ComputeMeshError, DriverError
 from computemesh.models.drivers import DriverInfo, DriverRole
 from computemesh.net.address import DEFAULT_PORT
-from computemesh.net.api_client import DriverClient, DriverStatus, enroll
+from computemesh.net.api_client import DriverClient, DriverStatus, enroll, with_driver_address
 from computemesh.net.connection import Connection
 from computemesh.net.leader import Effect, get_drivers
 from computemesh.protocol.codec import from_builtins
@@ -74,6 +74,8 @@ class MeshHarness(ProcessGroup):
         Directory through which a test exchanges files with its tasks.
     node_options : tuple of str
         Options of ``mesh join`` for every node.
+    client_host : str
+        The entry of `hosts` from which `api`, `login` and `dask_client` connect.
 
     Examples
     --------
@@ -85,6 +87,7 @@ class MeshHarness(ProcessGroup):
     """
 
     node_options: tuple[str, ...] = ("--dedicated", "--threads", "1", "--memory", "1GB")
+    client_host = DRIVER
 
     def __init__(
         self,
@@ -137,7 +140,10 @@ class MeshHarness(ProcessGroup):
     def api(self) -> DriverClient:
         """A client of the driver's HTTP API, with the administrator's identity."""
         if self._api is None:
-            self._api = _PollingClient(load_identity(self.home / "admin"), self)
+            identity = load_identity(self.home / "admin")
+            if self.client_host != DRIVER:  # The identity has the loopback address.
+                identity = with_driver_address(identity, self.address)
+            self._api = _PollingClient(identity, self)
         return self._api
 
     def _close_api(self) -> None:
@@ -207,7 +213,7 @@ class MeshHarness(ProcessGroup):
     def login(self, name: str, home: Path | None = None) -> Identity:
         """Enroll an ordinary user in `home`, by default ``get_home(name)``, and return the user's identity."""
         token, directory = self.token("user", name), (home or self.get_home(name)) / "user"
-        return self.call_on(DRIVER, lambda: enroll(self.address, token["ca"], token["token"], directory))
+        return self.call_on(self.client_host, lambda: enroll(self.address, token["ca"], token["token"], directory))
 
     def enroll_node(self, name: str) -> Identity:
         """Enroll a node before `start_node`, so that other accounts cannot read its token in the process list."""
@@ -269,9 +275,11 @@ class MeshHarness(ProcessGroup):
         import computemesh
 
         user = identity or self.api.identity
-        cluster = self.call_on(DRIVER, lambda: computemesh.MeshCluster(identity=user, timeout=DEFAULT_TIMEOUT))
+        cluster = self.call_on(
+            self.client_host, lambda: computemesh.MeshCluster(identity=user, timeout=DEFAULT_TIMEOUT)
+        )
         self._cleanup.callback(cluster.close)
-        client = self.call_on(DRIVER, lambda: Client(cluster, timeout=30, set_as_default=set_as_default))
+        client = self.call_on(self.client_host, lambda: Client(cluster, timeout=30, set_as_default=set_as_default))
         self.tree(DRIVER)  # The scheduler outlives a killed driver, so record it for `close`.
         if wait:
             names = [node["info"]["name"] for node in self.api.nodes() if _accepts_all_tasks(node, user.name)]
@@ -332,16 +340,16 @@ def _accepts_all_tasks(node: Mapping[str, Any], user: str) -> bool:
 
 
 class _PollingClient(DriverClient):
-    """Connects from the driver's host, and reuses one connection for reads: the TLS handshake dominates their cost."""
+    """Connects from the client's host, and reuses one connection for reads: the TLS handshake dominates their cost."""
 
-    def __init__(self, identity: Identity, group: ProcessGroup) -> None:
+    def __init__(self, identity: Identity, group: MeshHarness) -> None:
         super().__init__(identity, timeout=30, rediscover=False)
         self._group = group
         self._lock = threading.RLock()
         self._connection: Connection | None = None
 
     def _call(self, exchange: Callable[[Connection], T], effect: Effect, timeout: float | None = None) -> T:
-        return self._group.call_on(DRIVER, partial(super()._call, exchange, effect, timeout))
+        return self._group.call_on(self._group.client_host, partial(super()._call, exchange, effect, timeout))
 
     def get(self, path: str) -> Any:
         def read(connection: Connection) -> Any:

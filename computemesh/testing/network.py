@@ -7,7 +7,7 @@ import os
 import shutil
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -21,6 +21,7 @@ T = TypeVar("T")
 CLONE_NEWNET, CLONE_NEWNS = 0x40000000, 0x00020000
 MS_REC, MS_PRIVATE = 0x4000, 0x40000
 PROGRAMS = ("ip", "nsenter")
+UNUSED_MAC_ADDRESS = "02:00:00:00:00:00"
 
 
 def ip(*arguments: str, check: bool = True) -> None:
@@ -112,6 +113,19 @@ class Host:
     def plug_in(self) -> None:
         """Bring the switch port up."""
         ip("-n", self.switch, "link", "set", self.port, "up")
+
+    @contextmanager
+    def partitioned(self, others: Iterable[Host]) -> Iterator[None]:
+        """Silently drop all packets between this host and `others` until the context exits."""
+        directions = [pair for other in others for pair in ((self, other), (other, self))]
+        try:
+            # Unlike a blackhole route, a wrong ARP entry gives the sender no error.
+            for source, target in directions:
+                ip("-n", source.name, "neigh", "replace", target.address, "lladdr", UNUSED_MAC_ADDRESS, "dev", "e0")
+            yield
+        finally:
+            for source, target in directions:
+                ip("-n", source.name, "neigh", "del", target.address, "dev", "e0", check=False)
 
     @contextmanager
     def degraded_link(self, conditions: LinkConditions, seed: int = 0) -> Iterator[None]:

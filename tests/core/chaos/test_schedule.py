@@ -65,3 +65,21 @@ def test_all_faults_before_repeat(seed, nodes, faults):
 def test_invalid_parameters(nodes, faults, min_healthy):
     with pytest.raises(ValueError, match="min_healthy"):
         build_schedule(1, nodes, 60, faults, min_healthy)
+
+
+@given(SEEDS, st.sampled_from(list(Fault)))
+def test_all_variants_before_repeat(seed, fault):
+    variants = FAULT_SPECS[fault].variants
+    assert {injection.variant for injection in build_schedule(seed, 3, 300, [fault])[: len(variants)]} == set(variants)
+
+
+@given(SEEDS, NODES, FAULTS)
+def test_groups_overlap_only_in_pairs(seed, nodes, faults):
+    injections = build_schedule(seed, nodes, 300, faults, grouped=True)
+    for index, (before, after) in enumerate(pairwise(injections), 1):
+        if after.starts_group:
+            assert all(earlier.start + earlier.duration < after.start for earlier in injections[:index])
+        else:
+            assert before.starts_group
+            assert before.node != after.node
+            assert after.start <= before.start + before.duration + 0.2
