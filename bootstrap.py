@@ -80,7 +80,7 @@ TIERS = {
     "workspace": SANDBOX + ["libfuse3.so.3"],
     "criu": SANDBOX + BROWSER + ["ip", "libfuse3.so.3"],
     "ha": SANDBOX + ["ip", "openssl", POSTGRES, "etcd"],
-    "chaos": SANDBOX + ["ip"],
+    "chaos": SANDBOX + ["ip", POSTGRES, "etcd"],
 }
 ROOT_TIERS = ("netns", "workspace", "criu", "ha", "chaos")
 CRIU_TIERS = ("criu", "chaos")

@@ -53,7 +53,7 @@ class ChaosMesh(MeshHarness):
     Several drivers need a `network`. They elect their leader in PostgreSQL, or else in `etcd`.
     """
 
-    node_options = ("--dedicated", "--threads", "2", "--memory", f"{NODE_MEMORY / 1e9:g}GB")
+    node_options: tuple[str, ...] = ("--dedicated", "--threads", "2", "--memory", f"{NODE_MEMORY / 1e9:g}GB")
 
     def __init__(
         self, directory: Path, count: int, network: VirtualNetwork | None, drivers: int = 1, etcd: bool = False

@@ -12,6 +12,8 @@ import time
 from http import HTTPStatus
 from pathlib import Path
 
+from distributed import Future
+
 import computemesh as mesh
 from computemesh.chaos.workloads import record_start
 from computemesh.exceptions import DriverUnreachableError, RequestRejectedError
@@ -40,7 +42,7 @@ def main(action: str, start_log: str) -> None:
     if action == "submit":
         ends = []
         for numbers in EXPECTED:
-            future = client.submit(list, pure=False)
+            future: Future[list[int]] = client.submit(list, pure=False)
             for number in numbers:
                 future = client.submit(append, start_log, number, future, pure=False)
             ends.append(future)
