@@ -201,7 +201,7 @@ class DriverGroup:
             time.sleep(NODE_INTERVAL)
         return False
 
-    def find_leader(self, timeout: float, first: str = "", cancelled: Callable[[], bool] = lambda: False) -> str:
+    def find_leader(self, timeout: float, first: str = "") -> str:
         """Ask the drivers until one responds as the leader, and return its address. `first` is asked first.
 
         Raises
@@ -211,22 +211,33 @@ class DriverGroup:
         DriverError
             If no driver responds. This is raised as soon as all of them have failed.
         """
-        self._search(time.monotonic() + timeout, cancelled, first)
+        self._search(time.monotonic() + timeout, lambda: False, first)
         return self.leader
 
-    async def locate(self, first: str = "") -> str:
-        """Like `find_leader`, for an event loop."""
-        done = threading.Event()
+    async def locate(self, first: str = "", accept_expired: bool = False) -> str:
+        """Like `find_leader`, for an event loop.
+
+        With `accept_expired`, the last leader also counts if it knows no leader. It may still admit agents.
+        """
+        done, deadline = threading.Event(), time.monotonic() + MAX_ELECTION_WAIT
         try:
-            return await run_in_daemon_thread(partial(self.find_leader, MAX_ELECTION_WAIT, first, done.is_set))
+            await run_in_daemon_thread(lambda: self._search(deadline, done.is_set, first, "", accept_expired))
         finally:
             done.set()
+        return self.leader
 
     async def resolve(self) -> str:
         """Return the leader's address, for a connection that `call` does not open. See `find_leader` for errors."""
         return await self.locate(self.leader) if self.has_followers or not self._contacted else self.leader
 
-    def _search(self, deadline: float, cancelled: Callable[[], bool], first: str = "", exclude: str = "") -> bool:
+    def _search(
+        self,
+        deadline: float,
+        cancelled: Callable[[], bool],
+        first: str = "",
+        exclude: str = "",
+        accept_expired: bool = False,
+    ) -> bool:
         """Run rounds of questions. A round ends early if a follower names a leader. Return False if cancelled."""
         answers: SimpleQueue[_Answer] = SimpleQueue()
         latest: dict[str, _Answer] = {}
@@ -252,7 +263,8 @@ class DriverGroup:
                 answer = answers.get(timeout=max(0.0, min(next_step, deadline) - now))
             except Empty:
                 continue
-            if answer.error is None:
+            expired = answer.address == self.leader and isinstance(answer.error, NoLeaderError) and not answer.leader
+            if answer.error is None or (expired and accept_expired):
                 self._set_leader(answer.address)
                 return True
             pending.discard(answer.address)

@@ -352,10 +352,16 @@ class _PollingClient(DriverClient):
         return self._group.call_on(self._group.client_host, partial(super()._call, exchange, effect, timeout))
 
     def get(self, path: str) -> Any:
+        drivers = get_drivers(self.identity)
+
         def read(connection: Connection) -> Any:
-            self._connection = connection
+            self._connection, known = connection, drivers.addresses
             connection.send("GET", path)
-            return connection.read_json()
+            response = connection.read_json()
+            drivers.set_addresses(connection.drivers)
+            if drivers.addresses != known:
+                self.close()  # A connection from the time before the followers would not notice a new leader.
+            return response
 
         with self._lock:
             if get_drivers(self.identity).has_followers:  # Only a new connection notices another leader.

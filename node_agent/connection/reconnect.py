@@ -78,17 +78,18 @@ class Reconnector:
             If authentication fails before the first successful connection.
         """
         last_connected, search = float("-inf"), get_drivers(self.identity).has_followers
+        first = get_drivers(self.identity).leader
         while True:
             self._retry_now.clear()
             drivers = get_drivers(self.identity)
             try:
                 if search:
-                    await drivers.locate("" if self._ever_connected else drivers.leader)
+                    await drivers.locate(first, accept_expired=True)
                 await self._connection.run()
             except RequestRejectedError:
                 raise
             except (AuthenticationError, DriverUnreachableError) as error:
-                last_error = error
+                last_error, first = error, ""
             self._on_disconnect()
             replaced = self.connected and drivers.leader != self._connection.address
             if self.connected:

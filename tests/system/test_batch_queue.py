@@ -209,7 +209,10 @@ def test_driver_crash_keeps_job(cluster: MeshHarness) -> None:
     admin.configure_credits(True)
     with pytest.raises(RequestRejectedError, match="price of 4 tasks is 40, but your balance is 0"):
         start_blocked(cluster, ada, 4)
-    admin.grant_credits("ada", 100)
+    for _ in range(2):
+        assert admin.grant_credits("ada", 100, idempotency_key="once").balance == 100
+    with pytest.raises(RequestRejectedError, match="belongs to a grant of 100 to ada"):
+        admin.grant_credits("ada", -100, idempotency_key="once")
     job, directory = start_blocked(cluster, ada, 4)
     (directory / "0").touch()
     ada.wait_for_counts(job, succeeded=1, running=2)

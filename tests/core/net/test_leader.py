@@ -13,13 +13,14 @@ from tornado import httpserver, netutil, web, websocket
 from computemesh.driver.auth.ca import ensure_identity, open_authority
 from computemesh.exceptions import DriverUnreachableError, NoLeaderError, OutcomeUnknownError
 from computemesh.models.drivers import DRIVERS_HEADER, LEADER_HEADER, NO_LEADER
+from computemesh.models.node import NodeInfo
 from computemesh.net import leader
 from computemesh.net.api_client import DriverClient, enroll
 from computemesh.net.job_client import JobClient
 from computemesh.net.transfer import download_file, upload_file
 from computemesh.node_agent.connection import client as agent_client
 from computemesh.node_agent.connection import reconnect
-from computemesh.protocol.agent import DriversUpdate, HeartbeatAck, Welcome
+from computemesh.protocol.agent import DriversUpdate, Heartbeat, HeartbeatAck, Hello, Welcome
 from computemesh.protocol.codec import encode
 from computemesh.security.certificates import Role
 from computemesh.security.credentials import encode_credentials, find_identity, load_identity
@@ -220,8 +221,8 @@ async def test_agent_follows(mesh, failure, monkeypatch):
     identity = mesh.create_identity(Role.ADMIN, mesh.drivers[2].address)
     connection = agent_client.DriverWebSocket(
         identity,
-        HeartbeatAck(sequence=0),
-        lambda number: HeartbeatAck(sequence=number),
+        Hello(version=1, incarnation=1, info=NodeInfo("desk")),
+        lambda number: Heartbeat(sequence=number),
         lambda _: reconnector.mark_connected(),
         lambda _: None,
     )
