@@ -35,12 +35,14 @@ from computemesh.driver.clusters.router_process import ROUTER_FILE, run_router, 
 from computemesh.driver.clusters.sandboxes import SchedulerSandboxes
 from computemesh.driver.core import SCHEDULER_LOGGER, Driver
 from computemesh.driver.dashboard.endpoint import DashboardEndpoint
+from computemesh.driver.deploy.installer import InstallerService
 from computemesh.driver.environments.wheels import WheelStore
 from computemesh.driver.leadership.bundle import install_keys, read_bundle
 from computemesh.driver.leadership.elector import Elector, name_candidate
 from computemesh.driver.leadership.membership import LocalDriver
 from computemesh.driver.nodes.announcement import announce
 from computemesh.driver.process import DriverProcess, ProcessCallbacks
+from computemesh.driver.routes import create_install_routes
 from computemesh.driver.shutdown import find_socket_directory, stop_processes
 from computemesh.driver.state.election import open_election
 from computemesh.driver.state.errors import StoreUnavailableError
@@ -63,6 +65,8 @@ from computemesh.utils.concurrency import LockHeldError, file_lock
 logger = logging.getLogger(__name__)
 
 LISTEN_CONFIG_FILE = Path("driver", "listen.json")
+BACKLOG = 4096
+"""Connections that can wait to be accepted. After a failover, all agents connect within seconds."""
 WILDCARD_HOSTS = ("", "0.0.0.0", "::")  # noqa: S104 - only compared
 
 
@@ -239,6 +243,13 @@ async def serve(
         else:
             issue_identities()
         identity = load_identity(directory)
+
+        def get_pin() -> str:
+            return open_authority(directory, datetime.datetime.now(datetime.UTC)).pin
+
+        # An install command names one driver, and must still work when that driver is a follower.
+        installer = InstallerService(identity, get_pin, 2 * config.get("driver.enrollments-per-minute"))
+        process.api.add_follower_routes(create_install_routes(installer))
         # Browsers and new nodes have no client certificate.
         process.servers.append(ApiServer(process.api, identity.server_context(optional=True), networks))
         if dashboard is not None:
@@ -247,9 +258,7 @@ async def serve(
             server.add_sockets(sockets)
             stack.callback(server.stop)
         # The pin is the fingerprint of the CA's public key.
-        await stack.enter_async_context(
-            _announce_if_enabled(listen, lambda: open_authority(directory, datetime.datetime.now(datetime.UTC)).pin)
-        )
+        await stack.enter_async_context(_announce_if_enabled(listen, get_pin))
         save_listen_config(listen)
         await process.run()
     return local.host.count_running()
@@ -369,7 +378,7 @@ def _detect_address(listen_host: str) -> str:
 
 def _bind(host: str, port: int, component: str, option: str) -> list[socket.socket]:
     try:
-        return bind_sockets(port, host or None, reuse_port=False)
+        return bind_sockets(port, host or None, backlog=BACKLOG, reuse_port=False)
     except OSError as error:
         if error.errno == errno.EADDRINUSE:
             raise DriverError(f"Port {port} for the {component} is in use. Free it, or use another {option}.") from None

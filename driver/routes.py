@@ -106,6 +106,7 @@ from computemesh.driver.api.wheels import MissingWheelsHandler, WheelDownloadHan
 from computemesh.driver.core import Driver
 from computemesh.driver.dashboard.endpoint import DashboardEndpoint, LoginLinkHandler
 from computemesh.driver.dashboard.page import page_routes
+from computemesh.driver.deploy.installer import InstallerService
 from computemesh.protocol.dashboard import (
     DETAIL_KINDS,
     JOB_ACTIONS,
@@ -118,6 +119,12 @@ from computemesh.protocol.dashboard import (
 logger = logging.getLogger(__name__)
 
 Route = tuple[str, type[ApiHandler], dict[str, Any]]
+
+
+def create_install_routes(installer: InstallerService) -> list[Route]:
+    """Return the routes that need neither a certificate nor the leader's state."""
+    services = {"installer": installer}
+    return [(r"/install.sh", InstallScriptHandler, services), (r"/install/([\w.-]+)", WheelHandler, services)]
 
 
 def create_api_application(driver: Driver, endpoint: DashboardEndpoint | None) -> web.Application:
@@ -201,8 +208,7 @@ def create_api_application(driver: Driver, endpoint: DashboardEndpoint | None) -
         (r"/v1/plans/stop", StopPlanHandler, {"plans": driver.plans}),
         (r"/v1/generate", GenerateHandler, {"inference": driver.inference}),
         (r"/metrics", MetricsHandler, {"nodes": nodes, "usage": driver.usage, **clusters, **jobs}),
-        (r"/install.sh", InstallScriptHandler, {"installer": driver.installer}),
-        (r"/install/([\w.-]+)", WheelHandler, {"installer": driver.installer}),
+        *create_install_routes(driver.installer),
         *_build_shared_routes(driver, "/v1", "/v1"),
     ]
     return web.Application(

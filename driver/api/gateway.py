@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -51,6 +51,12 @@ class Gateway(routing.Router):
             [(HEALTH_PATH, _HealthHandler), (READY_PATH, _ReadyHandler, arguments), (".*", _RefusalHandler, arguments)],
             transforms=[self._build_transform()],
             log_function=lambda _handler: None,
+        )
+
+    def add_follower_routes(self, routes: Iterable[tuple[str, type[web.RequestHandler], Mapping[str, object]]]) -> None:
+        """Serve these routes also as a follower. Their handlers must allow anonymous access."""
+        self._fallback.add_handlers(
+            ".*", [(path, handler, {**services, "auth": None}) for path, handler, services in routes]
         )
 
     def set_application(self, application: web.Application | None) -> None:
