@@ -12,6 +12,7 @@ from typing import Any
 
 from computemesh.driver.accounting.usage import UsageStore
 from computemesh.driver.allocation.service import AllocationService
+from computemesh.driver.auth.ca import CertificateAuthority
 from computemesh.driver.auth.tokens import RateLimiter
 from computemesh.driver.catalog.service import CatalogService
 from computemesh.driver.clusters.cluster import MAX_EVENT_SIZE, MAX_EVENTS_PER_MINUTE
@@ -26,6 +27,7 @@ from computemesh.driver.nodes.service import NodeService
 from computemesh.driver.state.errors import StoreUnavailableError
 from computemesh.driver.state.event_kinds import resolve_node_kind
 from computemesh.driver.state.event_log import EventLog
+from computemesh.driver.state.model import JournalRecord
 from computemesh.exceptions import RequestRejectedError
 from computemesh.models.node import NodeInfo
 from computemesh.net.api_client import Versions
@@ -39,8 +41,10 @@ from computemesh.protocol.agent import (
     Leaving,
     LibraryReport,
     MigrationStatus,
+    PolicyUpdate,
     ProcessList,
     PruneSnapshots,
+    TrustUpdate,
     Welcome,
 )
 from computemesh.protocol.base import Message, NodeEvent
@@ -48,9 +52,14 @@ from computemesh.protocol.batch import ClaimTasks, TaskFinished, TaskOutput, Tas
 from computemesh.protocol.codec import to_builtins
 from computemesh.protocol.inference import ModelReport, ProbeReport
 from computemesh.protocol.scheduler import WorkerDied
+from computemesh.security.allowlist import AllowlistUpdate, add_version, diff_allowlists
+from computemesh.security.certificates import Role
 from computemesh.versions import check_versions
 
 logger = logging.getLogger(__name__)
+
+RENEWALS_PER_SECOND = 10
+"""After a CA rotation. Each renewal sends a message to every agent."""
 
 
 @dataclass
@@ -70,9 +79,15 @@ class AgentService:
     dispatcher: Dispatcher
     models: CatalogService
     survey: NodeSurvey
+    authority: CertificateAuthority
+    _allowlist: AllowlistUpdate | None = field(default=None, init=False)
+    """The list that all connected agents have."""
     _event_limiter: RateLimiter = field(default_factory=lambda: RateLimiter(MAX_EVENTS_PER_MINUTE), init=False)
     _inventories: dict[str, tuple[NodeInfo, str]] = field(default_factory=dict, init=False)
     """By node, the inventory that is not in the journal yet, and the text for its record."""
+
+    def __post_init__(self) -> None:
+        self.events.subscribe(self._on_record)
 
     def connect(self, name: str, hello: Hello, connection: AgentConnection) -> None:
         """Admit an agent.
@@ -139,13 +154,31 @@ class AgentService:
             self.nodes.remove(name)
         self.connections.remove_from_mesh(name, "it was revoked by an administrator")
 
-    def build_welcome(self) -> Welcome:
-        """Return the settings that an agent needs after it connects."""
+    def build_welcome(self, allowlist_version: str) -> Welcome:
+        """Return the settings that an agent needs after it connects. The allowlist is omitted if the agent has it."""
+        allowlist = self._allowlist = self._allowlist or add_version(self.events.state.allowlist())
+        if allowlist.version == allowlist_version:
+            allowlist = AllowlistUpdate(incremental=True, version=allowlist_version)
         return Welcome(
-            heartbeat_interval=self.nodes.heartbeat.interval,
-            allowlist=self.events.state.allowlist(),  # the valid certificates
-            rules=self.get_policy_rules(),
+            heartbeat_interval=self.nodes.heartbeat.interval, allowlist=allowlist, rules=self.get_policy_rules()
         )
+
+    def build_trust_update(self, spread: float) -> TrustUpdate:
+        """Return the trusted CAs. The agents spread their renewals over `spread` seconds."""
+        return TrustUpdate(bundle=self.authority.pem.decode(), spread=spread)
+
+    def _on_record(self, record: JournalRecord) -> None:
+        if record.kind in ("certificate-issued", "certificates-revoked"):
+            previous, self._allowlist = self._allowlist, None
+            if previous is not None and len(self.connections):
+                self._allowlist = current = add_version(self.events.state.allowlist())
+                # A complete list also drops the expired entries.
+                complete = record.kind == "certificates-revoked" or record.data["role"] == Role.DRIVER
+                self.connections.broadcast(current if complete else diff_allowlists(previous, current))
+        elif record.kind == "admin-policy-updated":
+            self.connections.broadcast(PolicyUpdate(rules=self.get_policy_rules()))
+        elif record.kind in ("ca-rotated", "ca-retired"):
+            self.connections.broadcast(self.build_trust_update(len(self.events.state.nodes) / RENEWALS_PER_SECOND))
 
     def get_policy_rules(self) -> dict[str, dict[str, Any]]:
         """Return the administrator's defaults and limits for owner policies, and the subnets of each site."""

@@ -55,6 +55,7 @@ logger = logging.getLogger(__name__)
 
 MAINTENANCE_INTERVAL = 3600.0
 REVOCATION_CHECK_INTERVAL = 2.0
+USAGE_NODES_PER_SECOND, MAX_USAGE_PAUSE = 100, 60.0
 SCHEDULER_LOGGER = "computemesh.scheduler_log"
 
 
@@ -124,6 +125,7 @@ class Driver:
             dispatcher,
             self.models,
             self.plans.survey,
+            auth.authority,
         )
         self.wake_on_lan = WakeOnLan(
             nodes.get_all,
@@ -138,7 +140,15 @@ class Driver:
         self.upgrades = UpgradeService(events, nodes, connections, self.allocations, self.installer)
         overview = ModelOverview(self.models, self.jobs, self.plans)
         self.topics = TopicBuilder(
-            events, nodes, self.clusters, self.processes, self.usage, self.prices, self.jobs, overview
+            events,
+            nodes,
+            self.clusters,
+            self.processes,
+            self.usage,
+            self.prices,
+            self.jobs,
+            overview,
+            self.drivers.describe,
         )
         self.feed = Feed(lambda: nodes.cached, nodes.limits, self.topics.count_tasks, self.topics.build)
         self._tasks: list[asyncio.Task[None]] = []
@@ -164,7 +174,8 @@ class Driver:
             repeat(MAINTENANCE_INTERVAL, self.jobs.prune, self.models.prune),
             repeat(MAINTENANCE_INTERVAL, self.wheels.collect, self.jobs.files.collect, self.models.files.collect),
             repeat(MAINTENANCE_INTERVAL, self.cluster_storage.files.collect),
-            repeat(HEALTH_CHECK_INTERVAL, self.events.flush, self.agents.save_inventories, self._flush_usage),
+            repeat(HEALTH_CHECK_INTERVAL, self.events.flush, self.agents.save_inventories),
+            repeat(HEALTH_CHECK_INTERVAL, self._flush_usage_slowly),
             repeat(HEALTH_CHECK_INTERVAL, self.policy.reload, self.events.snapshot_if_due),
             repeat(MAINTENANCE_INTERVAL, self._prune_usage, self.events.compact, self.rotation.reconcile),
             repeat(HEALTH_CHECK_INTERVAL, self.wake_on_lan.run),  # This restarts the loop after an error.
@@ -192,6 +203,11 @@ class Driver:
 
     async def _flush_usage(self) -> None:
         await asyncio.to_thread(self.usage.flush)
+
+    async def _flush_usage_slowly(self) -> None:
+        # Each flush writes rows for every node. Agents keep their samples until they are on disk.
+        await self._flush_usage()
+        await asyncio.sleep(min(len(self.events.state.nodes) / USAGE_NODES_PER_SECOND, MAX_USAGE_PAUSE))
 
     async def _prune_usage(self) -> None:
         await asyncio.to_thread(self.usage.prune, time.time() - self._usage_retention)

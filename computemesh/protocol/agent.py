@@ -50,6 +50,8 @@ class Hello(Message, frozen=True, kw_only=True, tag="hello"):
     incarnation: int
     """Increases with every agent start, so that the driver can recognize a stale connection."""
     info: NodeInfo
+    allowlist_version: str = ""
+    """The `AllowlistUpdate.version` that the agent has from an earlier connection."""
 
 
 class Heartbeat(Message, frozen=True, kw_only=True, tag="heartbeat"):

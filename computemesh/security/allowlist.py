@@ -6,6 +6,8 @@ therefore keep this list for their connections to each other. It stays in effect
 
 from __future__ import annotations
 
+import hashlib
+
 import msgspec
 
 from computemesh.protocol.base import Message
@@ -21,6 +23,22 @@ class AllowlistUpdate(Message, frozen=True, kw_only=True, tag="allowlist"):
     """Serial numbers. They distinguish a revoked certificate from one whose update is still in transit."""
     incremental: bool = False
     """Whether to add to the list instead of replacing it."""
+    version: str = ""
+    """Identifies the driver's list after this update. An agent that has it needs no list when it reconnects."""
+
+
+def add_version(complete: AllowlistUpdate) -> AllowlistUpdate:
+    """Return a complete list with a version. All drivers compute the same one."""
+    content = msgspec.json.encode([complete.valid, sorted(map(str, complete.revoked))], order="sorted")
+    return msgspec.structs.replace(complete, version=hashlib.sha256(content).hexdigest())
+
+
+def diff_allowlists(old: AllowlistUpdate, new: AllowlistUpdate) -> AllowlistUpdate:
+    """Return the update from one complete list to another. Expired entries remain, because TLS rejects them."""
+    if set(old.revoked) != set(new.revoked):
+        return new
+    added = {digest: name for digest, name in new.valid.items() if digest not in old.valid}
+    return AllowlistUpdate(valid=added, incremental=True, version=new.version)
 
 
 class Allowlist:

@@ -12,10 +12,12 @@ from __future__ import annotations
 import threading
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable
-from dataclasses import dataclass, field, fields
-from operator import add, attrgetter
+from dataclasses import dataclass, field
+from operator import add
 
+import msgspec
 import sqlalchemy as sa
+from msgspec.structs import astuple
 
 from computemesh.driver.state import schema
 from computemesh.driver.state.store import StateStore, upsert
@@ -30,8 +32,8 @@ FLUSH_BATCH_SIZE = 250
 """Nodes per transaction. The event loop's writes wait for at most one transaction of a flush."""
 
 
-@dataclass(frozen=True, slots=True)
-class UsageKey:
+# Each sample creates a key and several sums. A struct is much faster to create than a frozen dataclass.
+class UsageKey(msgspec.Struct, frozen=True, gc=False):
     """The primary key of a usage row."""
 
     hour: int
@@ -44,8 +46,7 @@ class UsageKey:
     """GPU model, or an empty string."""
 
 
-@dataclass(frozen=True, slots=True)
-class Usage:
+class Usage(msgspec.Struct, frozen=True, gc=False):
     """Resource time in node-seconds (`available`), core-seconds and GPU-seconds."""
 
     available: float = 0.0
@@ -55,13 +56,10 @@ class Usage:
     gpus_used: float = 0.0
 
     def __add__(self, other: Usage) -> Usage:
-        return Usage(*map(add, _usage_values(self), _usage_values(other)))
+        return Usage(*map(add, astuple(self), astuple(other)))
 
 
-_USAGE_FIELDS = tuple(item.name for item in fields(Usage))
-_KEY_FIELDS = tuple(item.name for item in fields(UsageKey))
-# These run for every sample, and `dataclasses.astuple` is fifty times slower.
-_usage_values, _key_values = attrgetter(*_USAGE_FIELDS), attrgetter(*_KEY_FIELDS)
+_USAGE_FIELDS, _KEY_FIELDS = Usage.__struct_fields__, UsageKey.__struct_fields__
 _SUMS = [sa.func.sum(schema.usage.c[name]) for name in _USAGE_FIELDS]
 
 
@@ -208,7 +206,7 @@ class UsageStore:
 
     def _write(self, pending: _Pending, last_samples: dict[str, tuple[int, int]]) -> None:
         usage_rows = [
-            dict(zip(_KEY_FIELDS + _USAGE_FIELDS, _key_values(key) + _usage_values(amount), strict=True))
+            dict(zip(_KEY_FIELDS + _USAGE_FIELDS, astuple(key) + astuple(amount), strict=True))
             for key, amount in pending.usage.items()
         ]
         user_rows = [{"hour": hour, "name": name, "cores_used": cores} for (hour, name), cores in pending.users.items()]

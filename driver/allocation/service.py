@@ -21,6 +21,7 @@ from computemesh.driver.clusters.cluster import Allocation, Cluster, NodeFailure
 from computemesh.driver.clusters.service import ClusterService
 from computemesh.driver.nodes.reachability import probe_until_reachable
 from computemesh.driver.nodes.registry import MAX_SLOTS
+from computemesh.driver.state.model import JournalRecord
 from computemesh.exceptions import RequestRejectedError
 from computemesh.models.clusters import AllocationState, AllocationStatus
 from computemesh.models.node import HarvestState, Health, Node
@@ -37,6 +38,9 @@ ROUND_INTERVAL = 0.5
 """Seconds between rounds while nothing requests an earlier one."""
 MIN_PAUSE = 0.01
 """Seconds after each round. A longer round is followed by a pause of its own length."""
+LARGE_MESH = 1000
+MAX_ROUND_INTERVAL, LARGE_MESH_PAUSE = 2.0, 0.25
+"""Seconds that replace `ROUND_INTERVAL` and `MIN_PAUSE` with `LARGE_MESH` nodes."""
 CONFIGURE_TIMEOUT = 2.0
 """Seconds after which a new allocation must appear in heartbeats. Otherwise it is configured again."""
 RECONNECT_GRACE_PERIOD = 20.0
@@ -105,10 +109,13 @@ class AllocationService:
         """Allocate after each change, until cancelled."""
         loop = asyncio.get_running_loop()
         loop.call_later(RECONNECT_GRACE_PERIOD, self._awaiting_heartbeat.clear)
+        unsubscribe = self._events.subscribe(self._on_record)
         try:
             while True:
+                # A round visits all nodes, so a large mesh has fewer rounds.
+                size = len(self._sent) / LARGE_MESH
                 with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(ROUND_INTERVAL):
+                    async with asyncio.timeout(max(ROUND_INTERVAL, min(size, 1.0) * MAX_ROUND_INTERVAL)):
                         await self._changed.wait()
                 self._changed.clear()
                 start = loop.time()
@@ -116,10 +123,15 @@ class AllocationService:
                     await self.run_round()
                 except Exception:
                     logger.exception("An allocation round failed")
-                await asyncio.sleep(max(MIN_PAUSE, loop.time() - start))
+                await asyncio.sleep(max(MIN_PAUSE, size * LARGE_MESH_PAUSE, loop.time() - start))
         finally:
+            unsubscribe()
             for probe in self._probes.values():
                 probe.cancel()
+
+    def _on_record(self, record: JournalRecord) -> None:
+        if record.kind.startswith(("node-", "quota-")):
+            self._changed.set()
 
     def handle_connect(self, node: str) -> None:
         """Send nothing to an agent until its first heartbeat shows which allocations it has."""

@@ -18,7 +18,7 @@ from computemesh.driver.state.errors import StoreUnavailableError
 from computemesh.driver.state.event_log import EventLog
 from computemesh.driver.state.model import JournalRecord
 from computemesh.exceptions import ComputeMeshError, RequestRejectedError
-from computemesh.protocol.agent import AgentToDriver, Hello, HelloHeader, Leave, Leaving, PolicyUpdate, TrustUpdate
+from computemesh.protocol.agent import AgentToDriver, Hello, HelloHeader, Leave, Leaving
 from computemesh.protocol.base import PROTOCOL_VERSION, Message
 from computemesh.protocol.codec import decode_known, encode, estimate_values
 from computemesh.security.certificates import Role
@@ -30,8 +30,6 @@ CLOSE_REJECTED = 4403
 """Close code whose reason the client shows to its user."""
 PING_INTERVAL = 10.0
 MAX_AGENT_VALUES = 500_000
-RENEWALS_PER_SECOND = 10
-"""After a CA rotation. Each renewal sends a message to every agent."""
 
 
 class AuthenticatedSocket(websocket.WebSocketHandler, ApiHandler):
@@ -151,10 +149,9 @@ class AgentSocket(AuthenticatedSocket):
         if isinstance(message, Hello):
             self.agents.connect(name, message, self)
             self._incarnation = message.incarnation
-            self._unsubscribe = self.events.subscribe(self._on_record)
-            self.send(self.agents.build_welcome())
+            self.send(self.agents.build_welcome(message.allowlist_version))
             if self.events.state.authority_version:
-                self._send_trust_bundle(spread=0.0)
+                self.send(self.agents.build_trust_update(spread=0.0))
             if (drivers := self.drivers.build_update()) is not None:
                 self.send(drivers)
             self.agents.flush_pending(name)
@@ -166,14 +163,3 @@ class AgentSocket(AuthenticatedSocket):
             if isinstance(message, Leaving):
                 self._leave_reason = message.reason
                 self.close(1000, "goodbye")  # 1000: normal closure
-
-    def _on_record(self, record: JournalRecord) -> None:
-        if (update := self.events.state.allowlist_update(record)) is not None:
-            self.send(update)
-        elif record.kind == "admin-policy-updated":
-            self.send(PolicyUpdate(rules=self.agents.get_policy_rules()))
-        elif record.kind in ("ca-rotated", "ca-retired"):
-            self._send_trust_bundle(spread=len(self.events.state.nodes) / RENEWALS_PER_SECOND)
-
-    def _send_trust_bundle(self, spread: float) -> None:
-        self.send(TrustUpdate(bundle=self.auth.settings.authority.pem.decode(), spread=spread))

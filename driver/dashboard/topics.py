@@ -1,4 +1,4 @@
-"""Optional topics of the dashboard feed: clusters, jobs, tasks, failures, savings, credits, models and node details.
+"""Optional topics of the dashboard feed: clusters, jobs, tasks, failures, savings, credits, models, drivers and nodes.
 
 A topic is built for one user, and has details of only that user's clusters. A `user` of None is an administrator.
 """
@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from itertools import groupby
 from typing import Any
 
@@ -26,6 +26,7 @@ from computemesh.driver.state.event_kinds import SCHEDULER_EVENTS
 from computemesh.driver.state.event_log import EventLog
 from computemesh.driver.state.model import JournalRecord
 from computemesh.exceptions import RequestRejectedError
+from computemesh.models.drivers import DriverInfo
 from computemesh.protocol.batch import BATCH_CLUSTER_PREFIX
 from computemesh.protocol.codec import to_builtins
 
@@ -59,7 +60,9 @@ class TopicBuilder:
         prices: Prices,
         jobs: JobService,
         models: ModelOverview,
+        list_drivers: Callable[[], list[DriverInfo]],
     ) -> None:
+        self._list_drivers = list_drivers
         self._jobs, self.models = jobs, models
         self._events, self._nodes, self._clusters = events, nodes, clusters
         self.workload = Workload(clusters, processes)
@@ -83,6 +86,8 @@ class TopicBuilder:
         match topic:
             case "clusters":
                 return {"clusters": [describe_cluster(cluster.describe(), user) for cluster in self._clusters.list()]}
+            case "drivers":
+                return {"drivers": to_builtins(self._list_drivers())}
             case "jobs":
                 return await self.workload.list_jobs(user) | await batch.list_batch_jobs(self._jobs, user)
             case "running":

@@ -232,6 +232,9 @@ class ConnectedAgents:
     def __init__(self) -> None:
         self._connections: dict[str, AgentConnection] = {}
 
+    def __len__(self) -> int:
+        return len(self._connections)
+
     def add(self, name: str, connection: AgentConnection) -> None:
         """Register a connection, and close the node's previous one."""
         previous, self._connections[name] = self._connections.get(name), connection

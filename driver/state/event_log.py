@@ -22,13 +22,17 @@ logger = logging.getLogger(__name__)
 MAX_DEFERRED_RECORDS = 5000
 MAX_DEFERRED_SIZE = 8 * 2**20
 """Bytes."""
+HEALTH_KINDS = frozenset({"node-alive", "node-suspected", "node-dead", "node-availability-ended"})
+MAX_HEALTH_WRITES, MAX_BURST_RECORDS = 20, 500
+"""Transactions of `HEALTH_KINDS` between two flushes, and the most records that are then written together."""
 
 
 class EventLog:
     """Writes records to the journal, applies them to `state`, and notifies subscribers.
 
     While the store is unavailable, a transaction with only `DEFERRABLE_KINDS` does not raise. Its records are kept in
-    memory, and take effect with the next write that succeeds.
+    memory, and take effect with the next write that succeeds. Changes of health are deferred in the same way when
+    many nodes connect or disconnect at once, because each write blocks the event loop.
 
     Parameters
     ----------
@@ -45,7 +49,7 @@ class EventLog:
         self._uncommitted: list[JournalRecord] | None = None
         self._transaction_task: asyncio.Task[object] | None = None
         self._deferred: list[JournalRecord] = []
-        self._deferred_size = self._dropped = 0
+        self._deferred_size = self._dropped = self._health_writes = 0
 
     @property
     def writable(self) -> bool:
@@ -107,7 +111,9 @@ class EventLog:
         finally:
             if outermost:
                 self._uncommitted = self._transaction_task = None
-        if outermost and records:
+        if outermost and records and self._is_in_burst(records):
+            self._defer(records)
+        elif outermost and records:
             try:
                 self._commit(records)
             except StoreUnavailableError:
@@ -118,6 +124,7 @@ class EventLog:
 
     def flush(self) -> None:
         """Write the deferred records, if the store is available. Call this periodically."""
+        self._health_writes = 0
         if self._deferred:
             with suppress(StoreUnavailableError):
                 self._commit([])
@@ -158,6 +165,12 @@ class EventLog:
             lines = (f"  {time.ctime(record.time)} {record.kind}: {record.text!r:.300}" for record in self._deferred)
             logger.warning("The database was unavailable, so the journal lacks these events:\n%s", "\n".join(lines))
             self._deferred = []
+
+    def _is_in_burst(self, records: Sequence[JournalRecord]) -> bool:
+        if any(record.kind not in HEALTH_KINDS for record in records):
+            return False
+        self._health_writes += 1
+        return self._health_writes > MAX_HEALTH_WRITES and len(self._deferred) < MAX_BURST_RECORDS
 
     def _defer(self, records: Sequence[JournalRecord]) -> None:
         # This also rejects a record that cannot be encoded. It would make all later writes fail.

@@ -223,15 +223,6 @@ class ClusterState:
         }
         return AllowlistUpdate(valid=valid, revoked=tuple(self.revoked_serials))
 
-    def allowlist_update(self, record: JournalRecord) -> AllowlistUpdate | None:
-        """Return the change of the allowlist that an applied record caused, if any."""
-        if record.kind not in ("certificate-issued", "certificates-revoked"):
-            return None
-        # A complete list drops the expired entries. Agents also get one on each connection.
-        if record.kind == "certificates-revoked" or record.data["role"] == Role.DRIVER:
-            return self.allowlist()
-        return AllowlistUpdate(valid={record.data["digest"]: record.data["name"]}, incremental=True)
-
     def snapshot(self) -> dict[str, Any]:
         """Return the state as JSON-serializable data."""
         return {

@@ -36,6 +36,7 @@ from computemesh.protocol.agent import (
 )
 from computemesh.protocol.base import Message, NodeEvent
 from computemesh.protocol.codec import decode_known, encode
+from computemesh.security.allowlist import AllowlistUpdate
 from computemesh.security.certificates import Role
 from computemesh.security.credentials import Identity
 from computemesh.utils.concurrency import run_in_daemon_thread
@@ -270,6 +271,8 @@ class DriverWebSocket:
         if isinstance(message, Leave):
             raise RequestRejectedError(f"The driver removed this node: {message.reason}", 403)
         self._on_message(message)
+        if isinstance(update := message.allowlist if isinstance(message, Welcome) else message, AllowlistUpdate):
+            self._hello = msgspec.structs.replace(self._hello, allowlist_version=update.version)
 
     def _is_leader_suspected(self) -> bool:
         cutoff = time.monotonic() - STALL_TIME

@@ -150,3 +150,12 @@ def test_deferred_events_are_bounded(events, monkeypatch):
         events.record("allocation-ended", "ended", "a", cluster="c")
     events.record("node-enrolled", "later", "a")
     assert [record.text for record in events.newest(20)] == ["small"] * 4 + ["ended", "later"]
+
+
+def test_health_burst_is_written_together(events):
+    start = events.last_sequence
+    for number in range(100):
+        events.record("node-alive", f"{number}", "desk")
+    assert events.last_sequence == start + event_log.MAX_HEALTH_WRITES
+    events.record("node-left", "100", "desk")
+    assert [record.text for record in events.newest(101)] == [str(number) for number in range(101)]
