@@ -108,7 +108,7 @@ class FeedNotice(Message, frozen=True, kw_only=True, tag="notice"):
 class Subscribe(Message, frozen=True, kw_only=True, tag="subscribe"):
     """Sent by a client to replace its topic subscriptions. Node updates need no subscription.
 
-    The topics are ``clusters``, ``jobs``, ``running``, ``failures``, ``savings``, ``savings-total``,
+    The topics are ``clusters``, ``jobs``, ``running``, ``failures``, ``savings``, ``savings-total``, ``drivers``,
     ``credits``, ``models`` and ``node:<name>``.
     """
 

@@ -69,6 +69,8 @@ export interface Backend {
   openFeed(): WebSocket; // The feed streams the mesh's state. See feed.ts.
   /** Find out why the feed's socket closed or failed to open. */
   diagnoseDisconnect(): Promise<Notice>;
+  /** Find out why a server that keeps the socket open is silent. Returns null if it works. */
+  readonly checkServer?: () => Promise<Notice | null>;
   /** Sign in with a token, if the backend supports that. */
   readonly signIn?: (token: string) => Promise<void>;
   getUser(): Promise<User>;

@@ -1,10 +1,12 @@
 import type { Backend } from './backend';
 import { applyMessage, INITIAL_STATE, MeshState, notice, parseMessage } from './feed';
+import { getTopic } from './topics';
 
 const MIN_RECONNECT_MS = 500;
 const MAX_RECONNECT_MS = 5000;
+const CHECK_INTERVAL_MS = 2000;
 /** Topics (optional parts of the feed, see topics.ts) that every view needs. */
-const HEADER_TOPICS = ['savings-total'];
+const HEADER_TOPICS = ['savings-total', 'drivers'];
 
 /** A store that follows the dashboard feed between `open()` and `close()`. It reconnects with exponential backoff. */
 export class MeshModel {
@@ -34,6 +36,7 @@ export class MeshModel {
       this._active = true;
       this._reconnectDelay = MIN_RECONNECT_MS;
       window.addEventListener('offline', this._onOffline);
+      this._checkTimer = window.setInterval(() => void this._checkServer(), CHECK_INTERVAL_MS);
       this._connect();
     }
   }
@@ -43,6 +46,7 @@ export class MeshModel {
     this._active = false;
     window.removeEventListener('offline', this._onOffline);
     window.clearTimeout(this._timer);
+    window.clearInterval(this._checkTimer);
     const socket = this._socket;
     this._socket = null;
     socket?.close();
@@ -55,6 +59,7 @@ export class MeshModel {
     socket.onmessage = event => {
       if (socket === this._socket) {
         this._reconnectDelay = MIN_RECONNECT_MS;
+        this._receivedAt = performance.now();
         this._onMessage(event.data as string);
       }
     };
@@ -89,6 +94,19 @@ export class MeshModel {
     }
   };
 
+  /** A stopped or partitioned driver leaves the socket open, while another driver becomes the leader. */
+  private async _checkServer(): Promise<void> {
+    const [socket, receivedAt] = [this._socket, this._receivedAt];
+    const drivers = getTopic(this._state, 'drivers').data?.drivers.length ?? 0;
+    if (drivers > 1 && !this._state.notice && performance.now() - receivedAt > CHECK_INTERVAL_MS) {
+      const reason = await this._backend.checkServer?.();
+      if (reason && socket === this._socket && receivedAt === this._receivedAt) {
+        this._setState(applyMessage(this._state, reason));
+        this._onOffline();
+      }
+    }
+  }
+
   private async _onDisconnect(): Promise<void> {
     this._socket = null;
     this._timer = window.setTimeout(() => this._connect(), this._reconnectDelay);
@@ -112,4 +130,6 @@ export class MeshModel {
   private _active = false;
   private _reconnectDelay = MIN_RECONNECT_MS;
   private _timer = 0;
+  private _checkTimer = 0;
+  private _receivedAt = 0;
 }

@@ -305,7 +305,17 @@ export interface LanguageModel {
   readonly plans: readonly Plan[];
 }
 
+/** One of the drivers of a mesh. Only the leader has a `term`. */
+export interface Driver {
+  readonly address: string;
+  readonly role: 'leader' | 'follower' | 'offline';
+  readonly version: string;
+  readonly schedulers: number;
+  readonly term: number;
+}
+
 export interface TopicData {
+  readonly drivers: { readonly drivers: readonly Driver[] };
   readonly clusters: { readonly clusters: readonly Cluster[] };
   readonly jobs: {
     readonly jobs: readonly Job[];

@@ -7,6 +7,7 @@ import type { MeshModel } from '../api/model';
 import { ErrorBoundary } from '../components/error_boundary';
 import { formatAnnouncement, pluralize } from '../utils/format';
 import type { FocusRequest } from '../views/jobs/use_stage_focus';
+import { DriverLinks } from './drivers';
 import { Header, NoticeBox } from './header';
 import { SignIn } from './sign_in';
 import { TabbedLayout } from './tabbed';
@@ -51,7 +52,11 @@ export function Dashboard(props: {
       <p className="jp-Mesh-srOnly" role="status" aria-live="polite">
         {totals && !notice ? formatAnnouncement(totals) : ''}
       </p>
-      {notice ? <NoticeBox notice={notice} stale={totals !== null} /> : null}
+      {notice ? (
+        <NoticeBox notice={notice} stale={totals !== null}>
+          {backend.checkServer && notice.kind === 'server' ? <DriverLinks mesh={mesh} /> : null}
+        </NoticeBox>
+      ) : null}
       {notice?.kind === 'token' && backend.signIn ? <SignIn signIn={backend.signIn} /> : null}
       {totals ? (
         <div className={`jp-Mesh-body ${notice ? 'jp-Mesh-stale' : ''}`}>

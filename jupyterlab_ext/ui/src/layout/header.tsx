@@ -8,6 +8,7 @@ import { getTopic } from '../api/topics';
 import { StackedBar } from '../components/common';
 import { StateIcon } from '../components/icons';
 import { formatBytes, formatCount, formatMoney, pluralize } from '../utils/format';
+import { Drivers } from './drivers';
 
 /** Cluster capacity and activity. */
 export function Header(props: { totals: ClusterTotals; mesh: MeshState }): React.ReactElement {
@@ -28,6 +29,7 @@ export function Header(props: { totals: ClusterTotals; mesh: MeshState }): React
       {totals.waiting ? (
         <p className="jp-Mesh-note">{`${pluralize(totals.waiting, 'task')} waiting for a node`}</p>
       ) : null}
+      <Drivers mesh={mesh} />
     </div>
   );
 }
@@ -82,7 +84,7 @@ const TITLES: Record<Notice['kind'], string> = {
 };
 
 /** Shows why the feed is unavailable. Text between backticks is rendered as code. */
-export function NoticeBox(props: { notice: Notice; stale: boolean }): React.ReactElement {
+export function NoticeBox(props: { notice: Notice; stale: boolean; children?: React.ReactNode }): React.ReactElement {
   const { notice, stale } = props;
   if (notice.kind === 'connecting') {
     return <p className="jp-Mesh-connecting">{notice.text}</p>;
@@ -94,6 +96,7 @@ export function NoticeBox(props: { notice: Notice; stale: boolean }): React.Reac
         {TITLES[notice.kind]}
       </strong>
       <p>{notice.text.split('`').map((part, index) => (index % 2 ? <code key={index}>{part}</code> : part))}</p>
+      {props.children}
       {stale ? <p className="jp-Mesh-staleNote">Showing the last known state.</p> : null}
     </div>
   );

@@ -3,6 +3,8 @@
 import type { ActionRequest, Backend, DetailKind, PlotList, TaskSelection, User } from '../api/backend';
 import { notice, Notice } from '../api/feed';
 
+const CHECK_TIMEOUT_MS = 4000;
+
 /** Exchange the one-time secret in the URL fragment, if any, for a session cookie. */
 export async function signInFromUrl(): Promise<void> {
   const secret = window.location.hash.slice(1);
@@ -25,6 +27,13 @@ export class StandaloneBackend implements Backend {
       () => notice('server', 'The connection was lost. Reconnecting…'),
       (error: Error) =>
         notice(error instanceof NotSignedInError ? (error.acceptsTokens ? 'token' : 'login') : 'server', error.message)
+    );
+  }
+
+  async checkServer(): Promise<Notice | null> {
+    return fetchJson('session', undefined, AbortSignal.timeout(CHECK_TIMEOUT_MS)).then(
+      () => null,
+      (error: Error) => (error instanceof NotSignedInError ? null : notice('server', error.message))
     );
   }
 
@@ -73,9 +82,9 @@ class NotSignedInError extends Error {
 }
 
 /** Send a GET request, or a POST request if there is a body. Throws an Error with a message for the user. */
-async function fetchJson(path: string, body?: object): Promise<unknown> {
+async function fetchJson(path: string, body?: object, signal: AbortSignal | null = null): Promise<unknown> {
   const init = body ? { method: 'POST', body: JSON.stringify(body) } : {};
-  const response = await fetch(path, { cache: 'no-store', ...init }).catch(() => {
+  const response = await fetch(path, { cache: 'no-store', signal, ...init }).catch(() => {
     throw new Error('The server is not responding. Check that the driver or `mesh ui` is running.');
   });
   const data = (await response.json().catch(() => ({

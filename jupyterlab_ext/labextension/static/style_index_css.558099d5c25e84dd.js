@@ -480,6 +480,31 @@
   gap: 3px;
 }
 
+.jp-Mesh-drivers summary {
+  color: var(--mesh-muted);
+  cursor: pointer;
+}
+
+.jp-Mesh-drivers ul {
+  list-style: none;
+  margin: 4px 0 0;
+  padding: 0;
+}
+
+.jp-Mesh-drivers li {
+  display: flex;
+  gap: 4px;
+  overflow-wrap: anywhere;
+  padding: 1px 0;
+}
+
+.jp-Mesh-driverLinks a {
+  color: inherit;
+  display: block;
+  text-decoration: underline;
+  width: fit-content;
+}
+
 .jp-Mesh-zero {
   color: var(--mesh-muted);
 }
