@@ -35,7 +35,7 @@ UV_VERSION = "0.13.15"
 SOURCES = ["computemesh", "scheduler_plugin", "driver", "node_agent", "kernel", "jupyterlab_ext"]
 BENCHMARKS = (
     "startup cell overhead makespan notebook batch owner_reaction owner_impact node_loss straggler "
-    "failure_detection churn migration checkpoint dashboard tenancy environments workspace jobs models"
+    "failure_detection churn migration checkpoint dashboard tenancy environments workspace jobs models scale"
 ).split()
 
 POSTGRES = "/usr/lib/postgresql/*/bin/postgres"
