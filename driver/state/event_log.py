@@ -14,7 +14,7 @@ from computemesh.driver.state.caller import get_caller, get_current_task
 from computemesh.driver.state.errors import StoreUnavailableError
 from computemesh.driver.state.event_kinds import DEFERRABLE_KINDS, STATE_CHANGES
 from computemesh.driver.state.journal import Journal, RecordFilter
-from computemesh.driver.state.model import ClusterState, JournalRecord
+from computemesh.driver.state.model import JournalRecord
 from computemesh.protocol.codec import to_builtins
 
 logger = logging.getLogger(__name__)
@@ -43,7 +43,7 @@ class EventLog:
     def __init__(self, journal: Journal) -> None:
         self._journal = journal
         self.term = journal.store.term or 0  # increases with each driver start
-        self.state = journal.replay(ClusterState())
+        self.state = journal.load()
         self._retention = config.get_seconds("driver.event-retention")
         self._subscribers: dict[Callable[[JournalRecord], None], None] = {}  # an ordered set
         self._uncommitted: list[JournalRecord] | None = None

@@ -66,6 +66,7 @@ class Journal:
         self._max_records = max_records
         self._identifier = ""
         self._snapshot_sequence = 0
+        self._verified: tuple[int, ClusterState] | None = None
         self.last_sequence = 0
         """The sequence number of the last record written, even if it was deleted since. Set by `replay`."""
 
@@ -91,6 +92,16 @@ class Journal:
                 self.store.path or self.store.name, f"it is damaged: {str(get_cause(error))[:100]!r}"
             ) from None
         return state
+
+    def verify(self) -> None:
+        """Replay the journal, and keep the state for `load`. The store must have a term, so that no other writes."""
+        state = self.replay(ClusterState())
+        self._verified = self.last_sequence, state
+
+    def load(self) -> ClusterState:
+        """Return the current state. This avoids a second replay after `verify`, which would prolong a failover."""
+        verified, self._verified = self._verified, None
+        return verified[1] if verified and verified[0] == self.last_sequence else self.replay(ClusterState())
 
     def _replay(self, connection: sa.Connection, state: ClusterState) -> None:
         leader = connection.execute(sa.select(schema.leader)).one()

@@ -53,7 +53,7 @@ def open_journal(home: Path, store: StateStore | None = None, expected_term: int
         check_home(home, store)
         store.start_term(expected_term)
         journal = Journal(store)
-        journal.replay(ClusterState())
+        journal.verify()
         return journal
     existing = has_authority(home)
     if store is None and existing and not (home / JOURNAL_FILE).exists():

@@ -5,6 +5,7 @@ import os
 import shutil
 import sqlite3
 from contextlib import closing
+from unittest import mock
 
 import pytest
 from click.testing import CliRunner
@@ -186,3 +187,13 @@ def test_unknown_kind_not_written(home):
     with closing(open_journal(home)) as journal, pytest.raises(ValueError, match="Unknown record kind"):
         append(journal, "future-kind")
     assert holders(home) == {"bob", "admin"}
+
+
+def test_load_reuses_only_current_state(home):
+    with closing(open_journal(home)) as journal:
+        journal.verify()
+        with mock.patch.object(journal, "replay", side_effect=AssertionError):
+            assert len(journal.load().allowlist().valid) == 2
+        journal.verify()
+        append(journal, "certificates-revoked", data={"serials": ["1"]})
+        assert len(journal.load().allowlist().valid) == 1
