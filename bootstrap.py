@@ -35,7 +35,8 @@ UV_VERSION = "0.13.15"
 SOURCES = ["computemesh", "scheduler_plugin", "driver", "node_agent", "kernel", "jupyterlab_ext"]
 BENCHMARKS = (
     "startup cell overhead makespan notebook batch owner_reaction owner_impact node_loss straggler "
-    "failure_detection churn migration checkpoint dashboard tenancy environments workspace jobs models scale"
+    "failure_detection churn migration checkpoint dashboard tenancy environments workspace jobs models scale "
+    "failover"
 ).split()
 
 POSTGRES = "/usr/lib/postgresql/*/bin/postgres"
@@ -237,11 +238,12 @@ def as_root(purpose):
     return ["sudo"]
 
 
-def prepare_system(tiers):
-    """Install the system packages that these tiers need, and CRIU. List all changes before making any."""
+def prepare_system(tiers, programs=()):
+    """Install `programs`, the system packages that these tiers need, and CRIU. List all changes before making any."""
     if sys.platform != "linux":
         fail("the test tiers need Linux, and this is %s. Run `make test` instead." % sys.platform)
-    missing = sorted({DEBIAN_PACKAGES[name] for tier in tiers for name in TIERS[tier] if not is_installed(name)})
+    needed = [name for tier in tiers for name in TIERS[tier]] + list(programs)
+    missing = sorted({DEBIAN_PACKAGES[name] for name in needed if not is_installed(name)})
     privileged = [tier for tier in tiers if tier in ROOT_TIERS]
     needs_criu = any(tier in CRIU_TIERS for tier in tiers)
     if missing:
@@ -397,7 +399,7 @@ def main(command="demo", *arguments):
         return 0
     if command == "benchmarks":
         install("benchmarks")
-        prepare_system(["models"])
+        prepare_system(["models"], [POSTGRES, "etcd"])
         return max(abs(run_python(["-m", "benchmarks", name] + arguments)) for name in BENCHMARKS)
     if command == "lock":
         options = (

@@ -10,12 +10,12 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
 
-import dask.array as da
 import dask.datasets
-from distributed import Client, LocalCluster, Scheduler
+from distributed import Client, LocalCluster
 
 import computemesh
 from benchmarks._mesh import time_call
+from benchmarks._workloads import has_no_tasks, reduce_array, run_no_ops
 from benchmarks.result import Direction, Result, median, min_max
 from computemesh.testing import wait_for
 from computemesh.testing.harness import MeshHarness
@@ -60,19 +60,12 @@ class Clusters:
                 if number:
                     seconds.append(elapsed)
                 # Releasing the tasks would otherwise slow down the other cluster.
-                wait_for(partial(_has_no_tasks, client), "the tasks to be released")
+                wait_for(partial(has_no_tasks, client), "the tasks to be released")
         return timings
 
     def compare_same(self, workload: Callable[[Client], object], rounds: int) -> Timings:
         """Time the same Dask code on both clusters."""
         return self.compare(partial(workload, self.stock), partial(workload, self.mesh), rounds)
-
-
-def _has_no_tasks(client: Client) -> bool:
-    def count(dask_scheduler: Scheduler) -> int:  # A nested function is serialized by value.
-        return len(dask_scheduler.tasks)
-
-    return not client.run_on_scheduler(count)
 
 
 @contextlib.contextmanager
@@ -93,15 +86,6 @@ def _start_clusters() -> Iterator[Clusters]:
 
 def _round_trip(client: Client) -> None:
     client.submit(abs, -1, pure=False).result()
-
-
-def _no_ops(client: Client, tasks: int) -> None:
-    client.gather(client.map(abs, range(tasks), pure=False))
-
-
-def _reduce_array(client: Client, size: int) -> None:
-    array = da.random.default_rng().random((size, size), chunks=size // 8)
-    client.compute((array + array.T).mean()).result()
 
 
 def _shuffle(client: Client, days: int) -> None:
@@ -145,14 +129,14 @@ def run(quick: bool) -> list[Result]:
             ),
             _summarize(
                 f"{tasks} no-op tasks",
-                clusters.compare_same(partial(_no_ops, tasks=tasks), rounds),
+                clusters.compare_same(partial(run_no_ops, tasks=tasks), rounds),
                 clusters.compare(
-                    partial(_no_ops, clusters.stock, tasks),
+                    partial(run_no_ops, clusters.stock, tasks),
                     lambda: computemesh.gather(computemesh.map(abs, range(tasks))),
                     rounds // 2 or 1,
                 ),
             ),
-            _summarize("array reduction", clusters.compare_same(partial(_reduce_array, size=size), rounds)),
+            _summarize("array reduction", clusters.compare_same(partial(reduce_array, size=size), rounds)),
             _summarize("dataframe shuffle", clusters.compare_same(partial(_shuffle, days=days), rounds)),
         ]
         return [*results, _measure_cell(clusters, short_rounds)]
