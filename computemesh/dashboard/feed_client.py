@@ -25,6 +25,7 @@ from computemesh.exceptions import (
 from computemesh.net.address import driver_url
 from computemesh.net.api_client import DriverClient
 from computemesh.net.leader import get_drivers
+from computemesh.net.websocket import write_nowait
 from computemesh.protocol.codec import decode, encode
 from computemesh.protocol.dashboard import (
     FEED_VERSION,
@@ -72,7 +73,7 @@ class FeedClient:
     def _send_topics(self) -> None:
         if self._connection is not None:
             with contextlib.suppress(websocket.WebSocketClosedError):
-                self._connection.write_message(encode(Subscribe(topics=tuple(sorted(self._broadcaster.topics)))))
+                write_nowait(self._connection, encode(Subscribe(topics=tuple(sorted(self._broadcaster.topics)))))
 
     def subscribe(self, send: Callable[[bytes], Awaitable[None]]) -> Subscriber:
         """Add a subscriber, and send it the current state or notice. The first subscriber opens the connection."""

@@ -18,6 +18,7 @@ from computemesh.driver.state.errors import StoreUnavailableError
 from computemesh.driver.state.event_log import EventLog
 from computemesh.driver.state.model import JournalRecord
 from computemesh.exceptions import ComputeMeshError, RequestRejectedError
+from computemesh.net.websocket import write_nowait
 from computemesh.protocol.agent import AgentToDriver, Hello, HelloHeader, Leave, Leaving
 from computemesh.protocol.base import PROTOCOL_VERSION, Message
 from computemesh.protocol.codec import decode_known, encode, estimate_values
@@ -106,7 +107,7 @@ class AgentSocket(AuthenticatedSocket):
     def send(self, message: Message) -> None:
         """Send a message if the connection is open."""
         if self.ws_connection is not None and not self.ws_connection.is_closing():
-            self.write_message(encode(message))
+            write_nowait(self, encode(message))
 
     def remove_from_mesh(self, reason: str) -> None:
         """Make the agent leave the mesh permanently."""

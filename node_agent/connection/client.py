@@ -24,6 +24,7 @@ from computemesh.models.node import NodeInfo, Sample
 from computemesh.net.address import format_address, parse_address
 from computemesh.net.connection import Connection, translate_connection_error
 from computemesh.net.leader import STALL_TIME, Effect, get_drivers
+from computemesh.net.websocket import write_nowait
 from computemesh.protocol.agent import (
     DriversUpdate,
     DriverToAgent,
@@ -230,7 +231,7 @@ class DriverWebSocket:
     def _write(self, message: Message) -> None:
         if self._socket is None:
             raise WebSocketClosedError
-        self._socket.write_message(encode(message))
+        write_nowait(self._socket, encode(message))
 
     async def _read(self) -> Message | None:
         if self._socket is None:
