@@ -1,7 +1,7 @@
 """The mesh of one chaos run. Each node has its own network namespace, disk and wall clock.
 
+Each driver, PostgreSQL, etcd and the clients also have their own network namespaces.
 Without network namespaces, all processes use the loopback address, and network and disk faults are unavailable.
-With several drivers, each driver, PostgreSQL, etcd and the users' client also have their own network namespaces.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ class ChaosMesh(MeshHarness):
     ) -> None:
         self.nodes = [f"n{number}" for number in range(1, count + 1)]
         self._followers = [f"{DRIVER}{number}" for number in range(2, drivers + 1)]
-        others = [*self._followers, CLIENT, DATABASE, *[ETCD] * etcd] if self._followers else []
+        others = [*self._followers, CLIENT, *[DATABASE] * (drivers > 1), *[ETCD] * etcd]
         super().__init__(
             directory, hosts=network.add_lan(DRIVER, *self.nodes, *others) if network else None, environment=SETTINGS
         )
@@ -72,12 +72,12 @@ class ChaosMesh(MeshHarness):
         self._leader = DRIVER
         self._scheduler_hosts: dict[str, str] = {}
         if self._followers:
-            self.client_host = CLIENT
             # Two clusters and batch tasks share each node.
             self.node_options = (*self.node_options, "--threads", "4")
             self.environment["DASK_COMPUTEMESH__DRIVER__FAILOVER_TIMEOUT"] = f"{FAILOVER_TIMEOUT} s"
         self.clocks = {name: OffsetClock(directory / "clocks" / name) for name in self.nodes}
         if network is not None:
+            self.client_host = CLIENT
             for name in self.nodes:
                 self.get_home(name).mkdir()
                 _run("mount", "-t", "tmpfs", "-o", f"size={NODE_DISK},mode=755", "mesh-chaos", str(self.get_home(name)))
