@@ -9,7 +9,7 @@ import sys
 import uuid
 from collections import Counter
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import CancelledError, ThreadPoolExecutor
 from contextlib import suppress
 
 import dask
@@ -33,7 +33,7 @@ from distributed import (
 )
 
 from computemesh.exceptions import SchedulerRestartedError
-from computemesh.testing import MeshHarness, is_alive, wait_for
+from computemesh.testing import MeshHarness, is_alive, run_cli, wait_for
 from tests.system.conftest import wait_for_file
 from tests.system.kernels import get_variables, start_kernel, start_mesh
 
@@ -339,6 +339,16 @@ def test_scheduler_moves(cluster, old_scheduler):
         steps.release()
         assert client.submit(steps.run, "next", running).result(TIMEOUT) == 3
     assert set(steps.get_counts().values()) == {1}
+
+
+@e2e
+def test_mesh_down_fails_futures(cluster):
+    with cluster.dask_client() as client:
+        future = client.submit(abs, -1)  # The mesh has no node.
+        wait_for(lambda: client.scheduler_comm.journal.is_confirmed, "the graph to arrive")
+        assert run_cli("down", "--yes", "--home", str(cluster.home)).returncode == 0
+        with pytest.raises(CancelledError, match="was stopped"):
+            future.result(TIMEOUT)
 
 
 CELL = """%%mesh
