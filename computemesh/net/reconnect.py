@@ -70,6 +70,15 @@ class _ClientComm(ResumableComm):
             self.dialing.cancel()
 
 
+def _is_relevant(record: logging.LogRecord) -> bool:
+    """Hide Dask's traceback for a batch that was not sent. The client restores its state, or explains the loss."""
+    arguments = record.args if isinstance(record.args, tuple) else ()
+    return record.levelno > logging.INFO or not any(isinstance(argument, _ClientComm) for argument in arguments)
+
+
+logging.getLogger("distributed.batched").addFilter(_is_relevant)
+
+
 class Reconnector:
     """Opens the connections of one Dask client to its scheduler, and replaces their transports."""
 
