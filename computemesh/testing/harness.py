@@ -355,16 +355,14 @@ class _PollingClient(DriverClient):
         drivers = get_drivers(self.identity)
 
         def read(connection: Connection) -> Any:
-            self._connection, known = connection, drivers.addresses
+            self._connection = connection
             connection.send("GET", path)
             response = connection.read_json()
             drivers.set_addresses(connection.drivers)
-            if drivers.addresses != known:
-                self.close()  # A connection from the time before the followers would not notice a new leader.
             return response
 
         with self._lock:
-            if get_drivers(self.identity).has_followers:  # Only a new connection notices another leader.
+            if drivers.has_followers:  # Only a new connection notices another leader.
                 self.close()
             if self._connection is not None:
                 try:
