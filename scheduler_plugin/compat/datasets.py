@@ -7,14 +7,13 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable
 from typing import Any, NamedTuple
 
-from dask._task_spec import GraphNode, Task
+from dask._task_spec import GraphNode
 from dask.typing import Key
-from distributed.protocol import pickle
 from distributed.scheduler import Scheduler
 
 from computemesh.exceptions import SchedulerRestartedError
 from computemesh.protocol.dask_extensions import HAS_CHECKPOINT_ANNOTATION, HAS_SNAPSHOT_ANNOTATION
-from computemesh.protocol.failover import raise_lost
+from computemesh.scheduler_plugin.compat.restore import make_placeholder, set_error
 
 _RUNTIME_ANNOTATIONS = {HAS_CHECKPOINT_ANNOTATION, HAS_SNAPSHOT_ANNOTATION, "span"}
 """These refer to the state of one scheduler."""
@@ -49,10 +48,10 @@ def extract_graph(scheduler: Scheduler, keys: Iterable[Key]) -> StoredGraph:
 def hold_or_fail(scheduler: Scheduler, keys: Collection[Key], client: str, message: str) -> list[Key]:
     """Make `client` want `keys`. Those without a task fail with `SchedulerRestartedError`, and are returned."""
     missing = [key for key in dict.fromkeys(keys) if key not in scheduler.tasks]
-    exception = pickle.dumps(SchedulerRestartedError(message))
     for key in missing:
-        ts = scheduler.new_task(key, Task(key, raise_lost, message), "released")  # `Future.retry` runs this task.
-        ts.exception, ts.exception_text, ts.exception_blame, ts.priority = exception, message, ts, (0, 0, 0)
+        ts = scheduler.new_task(key, make_placeholder(key, message), "released")  # `Future.retry` runs this task.
+        ts.priority = 0, 0, 0
+        set_error(ts, SchedulerRestartedError(message))
     scheduler.client_desires_keys(keys, client)
     scheduler.transitions(dict.fromkeys(missing, "erred"), f"mesh-resume-{time.time()}")
     return missing

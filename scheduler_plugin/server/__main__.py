@@ -140,6 +140,8 @@ async def serve(
             plugin.adapter, link.storage, scheduler.workspace.staging, variables, plugin.recovery.adoption
         )
         link.handlers |= {"named-jobs": datasets.describe_jobs, "cancel-named-job": datasets.cancel_job}
+        if configuration.previous_starts:
+            scheduler.workspace.expect_clients(lambda: plugin.recovery.adoption.holding)
         plugin.adapter.override_gather(gather)
         link.attach(plugin)
         stop_accepting = accept_routed_connections(connections_socket, scheduler.accept)

@@ -105,6 +105,18 @@ class WorkspaceRelay:
         """Serve a connection whose TLS handshake has not started."""
         self._start(self._serve(connection))
 
+    def expect_clients(self, may_return: Callable[[], bool]) -> None:
+        """After a restart, make requests wait for a file server only while `may_return` is true."""
+
+        async def wait() -> None:
+            while may_return():  # noqa: ASYNC110 - this also depends on the time
+                await asyncio.sleep(10 * POLL_INTERVAL)
+            async with self._changed:
+                self._all_left = not self._servers
+                self._changed.notify_all()
+
+        self._start(wait())
+
     def _start(self, coroutine: Coroutine[None, None, None]) -> None:
         task = asyncio.create_task(coroutine)
         self._tasks.add(task)

@@ -250,6 +250,24 @@ fail(client.get_dataset("scattered").result), client.get_dataset("computed").com
 
 
 @pytest.mark.e2e
+def test_task_does_not_wait_for_exited_client(harness, gate, run):
+    run(
+        """
+        def read():
+            try:
+                step(0), Path("in.txt").read_text()
+            finally:
+                step(1)
+        mesh.keep(mesh.submit(read), "unstaged");
+        """
+    )
+    gate.wait_for(1)
+    kill_scheduler(harness)()
+    gate.open()
+    wait_for(lambda: 1 in gate.started, "the read to fail")
+
+
+@pytest.mark.e2e
 def test_tasks_never_lack_variables(harness, gate, run):
     run(
         """
