@@ -180,10 +180,10 @@ async def test_worker_restarts_after_scheduler_loss(mesh: Mesh) -> None:
     mesh.scheduler.stop()  # As in a crash, the scheduler does not tell its workers to close.
     for stream in mesh.scheduler.stream_comms.values():
         stream.abort()
-    await async_wait_for(lambda: "lost the connection to its scheduler" in agent.log())
-    async with tls_cluster(mesh.driver) as second:
+    async with tls_cluster(mesh.driver) as second:  # These schedulers cannot adopt a worker.
         mesh.driver.allocate()
         await async_wait_for(lambda: second.scheduler.workers)
+    await async_wait_for(lambda: "lost the connection to its scheduler" in agent.log())
     assert not mesh.driver.received(NodeEvent)
 
 
