@@ -55,7 +55,7 @@ from computemesh.environments.builder import EnvironmentBuilder, default_directo
 from computemesh.exceptions import ConfigurationError, DriverError
 from computemesh.net.address import format_address, parse_address, parse_networks
 from computemesh.net.discovery import local_tailscale_address, local_tailscale_name, tailscale_status
-from computemesh.sandbox.scheduler import SchedulerSandbox, choose_sandbox
+from computemesh.sandbox.scheduler import SchedulerSandbox, check_hidden, choose_sandbox
 from computemesh.sandbox.selection import configured_layer
 from computemesh.sandbox.users import SandboxUsers
 from computemesh.security.certificates import Role
@@ -126,6 +126,7 @@ def use_tailscale(listen: ListenConfig) -> ListenConfig:
 
 def install_bundle(listen: ListenConfig, file: Path) -> ListenConfig:
     """Store the keys from the result of ``mesh drivers add``, and return `listen` with its URLs."""
+    check_hidden(file, listen.home)
     bundle = read_bundle(file)
     with lock_home(listen.home):
         install_keys(bundle, listen.home / "driver")

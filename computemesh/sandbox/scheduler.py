@@ -178,20 +178,40 @@ def choose_sandbox(setting: str, home: Path, secrets: Iterable[Path] = ()) -> Sc
     return replace(template, reason="; ".join(reasons))
 
 
-def _create_template(machine: SandboxSupport, home: Path, secrets: Iterable[Path]) -> SchedulerSandbox:
-    """Return a sandbox with the paths that all layers share. The caller sets the layer and the user."""
-    if not machine.linux:
-        return SchedulerSandbox(Layer.OFF, Path(), _LIMITS)
-    private = [*private_paths(home), *(path.resolve() for path in secrets)]
+def check_hidden(file: Path, home: Path) -> None:
+    """Raise `ConfigurationError` if a scheduler of the driver in `home` could read `file`, which holds the mesh's keys.
+
+    The file's mode is no protection, because schedulers can run under the driver's user ID.
+    """
+    real = file.resolve()
+    if any(map(real.is_relative_to, private_paths(home))):
+        return
+    for directory in (*map(Path, SYSTEM), *_list_shared_paths()):
+        if real.is_relative_to(directory.resolve()):
+            raise ConfigurationError(
+                f"Users' code can read {directory}, so it could take the mesh's keys from {file}. Keep this file in "
+                "another directory, such as your home directory."
+            )
+
+
+def _list_shared_paths() -> list[Path]:
+    """Return the paths that a scheduler needs besides `SYSTEM`."""
     # sys.path adds the entries of .pth files. Its first entry can be the working directory.
     modules = (*python_paths(), *sys.path[1:])
     # Dask optimizes DataFrame queries in the scheduler, and reads the metadata of their files there.
     data = (*configured_directories("read"), *configured_directories("write"))
     paths = [Path(os.path.abspath(path)) for path in (*modules, *data) if path]  # noqa: PTH100
-    paths = [path for path in paths if os.access(path, os.R_OK) and not contains_user_home(path)]
+    return [path for path in paths if os.access(path, os.R_OK) and not contains_user_home(path)]
+
+
+def _create_template(machine: SandboxSupport, home: Path, secrets: Iterable[Path]) -> SchedulerSandbox:
+    """Return a sandbox with the paths that all layers share. The caller sets the layer and the user."""
+    if not machine.linux:
+        return SchedulerSandbox(Layer.OFF, Path(), _LIMITS)
+    private = [*private_paths(home), *(path.resolve() for path in secrets)]
     # A directory that contains a private path is *split*: it is replaced by its other entries.
     system, split_system = exclude(SYSTEM, private)
-    python, split_python = exclude(paths, private)
+    python, split_python = exclude(_list_shared_paths(), private)
     readable: list[Path] = []
     for path in sorted(python):
         # bubblewrap cannot mount on a symbolic link inside another mount, so mount the link's target.

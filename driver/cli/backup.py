@@ -22,7 +22,9 @@ def backup(file: Path, home: Path | None) -> None:
     uploaded files and the keys of the mesh, so keep it secret. An existing FILE is replaced only by a complete backup.
     """
     from computemesh.driver.backup.create import create_backup
+    from computemesh.sandbox.scheduler import check_hidden
 
+    check_hidden(file, home_directory(home))
     with _ProgressBar() as bar:
         summary = create_backup(home_directory(home), file, bar.update)
     click.echo(f"Wrote {file} ({format_size(file.stat().st_size)}, {format_count(summary.files, 'uploaded file')}).")
@@ -45,6 +47,9 @@ def restore(file: Path, url: str, storage: str, names: tuple[str, ...], yes: boo
     and who keeps their access, and asks for confirmation. Nodes and users do not have to join again.
     """
     from computemesh.driver.backup.restore import RestorePlan, restore_backup
+    from computemesh.sandbox.scheduler import check_hidden
+
+    check_hidden(file, home_directory(home))
 
     def confirm(plan: RestorePlan) -> None:
         bar.stop()

@@ -56,8 +56,10 @@ def add(file: Path, home: Path | None) -> None:
     """
     from computemesh.driver.app import load_listen_config
     from computemesh.driver.leadership.bundle import Bundle, read_keys, write_bundle
+    from computemesh.sandbox.scheduler import check_hidden
 
     directory = home_directory(home)
+    check_hidden(file, directory)
     if (listen := load_listen_config(directory)) is None:
         raise click.ClickException(f"No driver has run in {directory}. Run this command on a driver's machine.")
     if not listen.state:

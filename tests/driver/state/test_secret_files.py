@@ -3,10 +3,12 @@
 from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 
+from computemesh.driver.cli.commands import commands
 from computemesh.driver.state.secret_files import list_secret_files
 from computemesh.sandbox.layers import Layer
-from computemesh.sandbox.scheduler import _LIMITS, SchedulerSandbox
+from computemesh.sandbox.scheduler import _LIMITS, SchedulerSandbox, check_hidden
 
 
 def test_files_in_urls_and_variables():
@@ -19,3 +21,15 @@ def test_files_in_urls_and_variables():
 def test_variables_are_removed(layer):
     variables = SchedulerSandbox(layer, Path(), _LIMITS).environment({"PGPASSWORD": "a", "PGPASSFILE": "b", "TZ": "c"})
     assert variables.keys() & {"PGPASSWORD", "PGPASSFILE", "TZ"} == {"TZ"}
+
+
+@pytest.mark.parametrize("command", ["backup", "restore", "drivers add", "up --bundle"])
+def test_keys_are_refused_in_a_readable_directory(command, tmp_path, monkeypatch):
+    (source := tmp_path / "source").mkdir()
+    (source / "keys").touch()
+    (tmp_path / "link").symlink_to(source)
+    monkeypatch.setenv("PYTHONPATH", str(source))
+    result = CliRunner().invoke(commands, [*command.split(), f"{tmp_path}/link/keys", "--home", f"{tmp_path}/home"])
+    assert f"Users' code can read {source}" in f"{result.output}{result.exception}"
+    check_hidden(tmp_path / "keys", tmp_path / "home")
+    check_hidden(source / "home/driver/keys", source / "home")
