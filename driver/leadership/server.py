@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import logging
 import socket
+from collections import Counter
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass
 
@@ -38,6 +39,7 @@ from computemesh.driver.leadership.protocol import (
 )
 from computemesh.environments.builder import EnvironmentBuildError
 from computemesh.exceptions import ComputeMeshError
+from computemesh.net.address import get_address_group
 from computemesh.net.routed_connections import accept_routed_connections
 from computemesh.protocol.base import Message
 from computemesh.protocol.codec import decode, encode
@@ -46,6 +48,8 @@ logger = logging.getLogger(__name__)
 
 MAX_UNSENT_OUTPUT = 2**20
 """Bytes. Further output is dropped while the leader does not read."""
+MAX_HANDSHAKES = 256
+"""Connections whose caller is not authenticated yet. Anyone can open them, and each has a TLS buffer of 256 KiB."""
 
 
 @dataclass(frozen=True)
@@ -71,6 +75,8 @@ class PeerServer:
         self.term = 0
         self._host, self._credentials, self._callbacks = host, credentials, callbacks
         self._calls: dict[asyncio.Task[None], HostCommand | None] = {}
+        self._handshakes: dict[asyncio.Task[None], str] = {}
+        """The source of each unauthenticated call, oldest first."""
 
     def observe_term(self, term: int) -> bool:
         """End the calls of former leaders, if `term` is new. Return whether it is the latest known term."""
@@ -94,17 +100,30 @@ class PeerServer:
                     task.cancel()
                 await asyncio.gather(*self._calls, return_exceptions=True)
 
-    def _accept(self, connection: socket.socket, _peer: object) -> None:
-        task = asyncio.create_task(self._serve(connection))
-        self._calls[task] = None
-        task.add_done_callback(self._calls.pop)
+    def _accept(self, connection: socket.socket, peer: tuple[object, ...]) -> None:
+        if len(self._handshakes) >= MAX_HANDSHAKES:
+            # Refusing the new connection would let idle ones from a scheduler lock out the driver on its machine.
+            [(busiest, _)] = Counter(self._handshakes.values()).most_common(1)
+            oldest = next(task for task, source in self._handshakes.items() if source == busiest)
+            del self._handshakes[oldest]
+            oldest.cancel()
+
+        def forget(task: asyncio.Task[None]) -> None:
+            del self._calls[task]
+            self._handshakes.pop(task, None)
+
+        task: asyncio.Task[None] = asyncio.create_task(
+            self._serve(connection, lambda: self._handshakes.pop(task, None))
+        )
+        self._calls[task], self._handshakes[task] = None, get_address_group(str(peer[0]))
+        task.add_done_callback(forget)
 
     def _cancel(self, matches: Callable[[HostCommand], bool]) -> None:
         for task, command in self._calls.items():
             if command is not None and matches(command):
                 task.cancel()
 
-    async def _serve(self, connection: socket.socket) -> None:
+    async def _serve(self, connection: socket.socket, on_authenticated: Callable[[], object]) -> None:
         loop, reader = asyncio.get_running_loop(), asyncio.StreamReader(MAX_LINE_SIZE)
         try:
             with contextlib.ExitStack() as stack:
@@ -118,6 +137,7 @@ class PeerServer:
                     writer = asyncio.StreamWriter(transport, protocol, reader, loop)
                     stack.callback(writer.close)
                     await self._credentials.authenticate(reader, writer)
+                    on_authenticated()
                     request = decode(await reader.readuntil(), Request)
                 await self._respond(request, (reader, writer))
         except CALL_ERRORS as error:

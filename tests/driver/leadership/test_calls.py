@@ -3,6 +3,7 @@
 import asyncio
 import datetime
 import socket
+import ssl
 import tempfile
 from contextlib import suppress
 from pathlib import Path
@@ -44,7 +45,7 @@ async def follower(tmp_path):
 
         routing = asyncio.create_task(router.serve(listener, sockets))
         async with server.listen():
-            yield SimpleNamespace(host=host, connect=connect, terms=terms)
+            yield SimpleNamespace(host=host, connect=connect, terms=terms, address=listener.getsockname())
         routing.cancel()
         await asyncio.wait({routing})
 
@@ -107,3 +108,22 @@ async def test_new_term_replaces_link(follower):
             writer.close()
     follower.host.remove.assert_not_called()
     assert follower.terms == [2]
+
+
+async def test_idle_handshakes_are_limited(follower, monkeypatch):
+    monkeypatch.setattr("computemesh.driver.leadership.server.MAX_HANDSHAKES", 2)
+    monkeypatch.setattr("computemesh.driver.leadership.server.SILENCE_TIMEOUT", None)
+    streams = []
+    for _ in range(3):
+        context, hello = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), ssl.MemoryBIO()
+        with suppress(ssl.SSLWantReadError):
+            context.wrap_bio(ssl.MemoryBIO(), hello, server_hostname="driver").do_handshake()
+        reader, writer = await asyncio.open_connection(*follower.address)
+        writer.write(hello.read())
+        assert await reader.read(1)
+        streams.append((reader, writer))
+    await asyncio.wait_for(streams[0][0].read(), 30)  # The server closes the oldest connection.
+    await follower.connect(1).remove("alice-1", graceful=False)
+    follower.host.remove.assert_called_once()
+    for _, writer in streams:
+        writer.close()
