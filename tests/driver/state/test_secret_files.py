@@ -33,3 +33,9 @@ def test_keys_are_refused_in_a_readable_directory(command, tmp_path, monkeypatch
     assert f"Users' code can read {source}" in f"{result.output}{result.exception}"
     check_hidden(tmp_path / "keys", tmp_path / "home")
     check_hidden(source / "home/driver/keys", source / "home")
+
+
+def test_default_files_and_those_of_the_file_store(tmp_path):
+    (tmp_path / ".pgpass").touch()
+    files = list_secret_files({"HOME": str(tmp_path), "GOOGLE_APPLICATION_CREDENTIALS": "/opt/key.json"})
+    assert set(files) == {tmp_path / ".pgpass", Path("/opt/key.json")}
