@@ -155,7 +155,7 @@ class CertificateAuthority:
 
     def install(self, ring: KeyRing) -> None:
         """Replace the CAs, and delete all other keys. After each step, every stored certificate has its key."""
-        if ring.version != self.ring.version:
+        if ring.bundle != self.ring.bundle:  # After a restore, two rotations can have the same version.
             self._write(KEY_FILE, ring.keys + self.ring.keys)
             self._write(CERTIFICATE_FILE, ring.bundle)
             self.ring = ring

@@ -63,3 +63,10 @@ def test_driver_renews_local_certificates(tmp_path):
 def test_default_heartbeat_timeout(tmp_path):
     heartbeat = create_driver(ListenConfig(tmp_path, "127.0.0.1", 8790, 8791), NOW).nodes.heartbeat
     assert [compute_health(age, heartbeat) for age in (9.9, 10.1)] == [Health.SUSPECTED, Health.DEAD]
+
+
+def test_install_of_another_rotation_with_the_same_version(tmp_path):
+    first = (authority := open_authority(tmp_path, NOW)).ring
+    authority.install(first.rotate(NOW))
+    authority.install(repeated := first.rotate(NOW))
+    assert open_authority(tmp_path, NOW).pem == repeated.bundle
