@@ -16,6 +16,7 @@ import sqlalchemy as sa
 
 from computemesh.driver.app import ListenConfig, lock_home, save_listen_config
 from computemesh.driver.auth.ca import open_authority
+from computemesh.driver.auth.rotation import load_newer_ring
 from computemesh.driver.auth.secret import open_secret
 from computemesh.driver.backup.archive import ArchiveReader
 from computemesh.driver.backup.dump import copy_tables, list_tables, load_table
@@ -49,6 +50,7 @@ class RestorePlan:
     created_at: float
     pin: str
     """The fingerprint of the CA."""
+    rotating: bool
     unfinished_tasks: int
     clusters: int
     lost_files: int
@@ -62,6 +64,11 @@ class RestorePlan:
             "All later changes are rolled back: jobs and their results, credits, files, quotas, the policy and events.",
             "Nodes and users that joined or renewed their certificate later need a new token.",
         ]
+        if self.rotating:
+            lines.append(
+                "A CA rotation was in progress, so the old CA is trusted again. If you have retired it since, members "
+                "refuse this driver until you run `mesh ca retire` again."
+            )
         if self.unfinished_tasks:
             lines.append(
                 f"The backup has {format_count(self.unfinished_tasks, 'unfinished batch task')}. These run and are "
@@ -165,8 +172,7 @@ def _stage(
     if not (directory / "authority.key").exists():
         raise archive.damaged_error("it has no CA")
     try:
-        pin = open_authority(directory, datetime.datetime.now(datetime.UTC)).pin
-        open_secret(directory)
+        authority, secret = open_authority(directory, datetime.datetime.now(datetime.UTC)), open_secret(directory)
     except AuthenticationError:
         raise archive.damaged_error("its keys are invalid") from None
     with archive.translate_errors(), create_database(staging / JOURNAL_FILE, manifest.revision) as connection:
@@ -182,13 +188,18 @@ def _stage(
             clusters = Journal(store).replay(ClusterState()).clusters
             sizes = list_files(connection)
             tasks = connection.scalar(sa.select(sa.func.sum(schema.jobs.c.pending + schema.jobs.c.running)))
+            # The backup may be from a follower that had not copied the last rotation yet.
+            authority.install(load_newer_ring(store, secret, authority.ring.version) or authority.ring)
+    except AuthenticationError:
+        raise archive.damaged_error("its keys are invalid") from None
     except UnusableJournalError:
         raise archive.damaged_error("its journal is invalid") from None
     # The driver builds paths from these names.
     if not all(map(OBJECT_NAME.fullmatch, sizes)) or not all(re.fullmatch(r"\w[\w.@-]*", name) for name in clusters):
         raise archive.damaged_error("it has an invalid name of a file or cluster")
     lost = sizes.keys() & manifest.lost
-    plan = RestorePlan(manifest.created_at, pin, tasks or 0, len(clusters), len(lost), plan_recovery(staging, revoke))
+    rotating, recovery = authority.ring.is_rotating, plan_recovery(staging, revoke)
+    plan = RestorePlan(manifest.created_at, authority.pin, rotating, tasks or 0, len(clusters), len(lost), recovery)
     return plan, {name: size for name, size in sizes.items() if name not in lost}
 
 

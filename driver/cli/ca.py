@@ -74,7 +74,7 @@ def retire(yes: bool, home: Path | None) -> None:
             click.confirm("Retire the old CA?", abort=True)
     state = _parse(client.post("/v1/ca/retire", {"lock_out": [member.name for member in state.pending]}))
     click.echo(f"The old CA is retired. Join and log in with --ca {state.current.pin}")
-    click.echo("Make a new backup now. The members no longer accept a driver from a backup before the rotation.")
+    click.echo("Make a new backup now. The members no longer accept a driver from an earlier backup.")
 
 
 def _parse(response: object) -> AuthorityStatus:

@@ -15,6 +15,7 @@ from computemesh.driver.auth.ca import open_authority
 from computemesh.driver.auth.secret import open_secret
 from computemesh.driver.backup.dump import list_tables
 from computemesh.driver.environments.wheels import WheelStore
+from computemesh.driver.state import schema
 from computemesh.driver.state.recovery import JOURNAL_FILE, open_journal, register_authority
 from computemesh.driver.state.storage import Storage
 from computemesh.driver.state.store import StateStore
@@ -49,6 +50,7 @@ def template(tmp_path_factory):
             for table in list_tables():
                 if table.name not in FILLED:
                     connection.execute(sa.insert(table).values(make_row(table)))
+            connection.execute(sa.update(schema.authority).values(version=0))  # Its row has no real CA.
     save_listen_config(ListenConfig(home, "127.0.0.1", 1000, 1001))
     return home
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import datetime
 import hashlib
 import json
 import sqlite3
@@ -15,6 +16,9 @@ import sqlalchemy as sa
 from click.testing import CliRunner
 
 from computemesh.driver.app import load_listen_config
+from computemesh.driver.auth.ca import open_authority
+from computemesh.driver.auth.rotation import PURPOSE
+from computemesh.driver.auth.secret import open_secret
 from computemesh.driver.backup.create import BackupSummary, create_backup
 from computemesh.driver.backup.dump import list_columns, list_tables
 from computemesh.driver.backup.restore import restore_backup
@@ -218,3 +222,14 @@ def test_occupied_targets_are_refused(backup, home, tmp_path):
 def test_declined_restore_changes_nothing(backup, tmp_path):
     assert "Aborted" in run("restore", backup, "--home", tmp_path / "new", answer="n\n").output
     assert not list(tmp_path.iterdir())
+
+
+def test_backup_of_a_driver_that_missed_a_rotation(home, tmp_path):
+    ring = open_authority(home / "driver", now := datetime.datetime.now(datetime.UTC)).ring.rotate(now)
+    row = {"id": 1, "version": 1, "ring": open_secret(home / "driver").encrypt(ring.keys + ring.bundle, PURPOSE)}
+    with open_mesh(home) as journal, journal.store.write() as connection:
+        connection.execute(sa.delete(schema.authority))
+        connection.execute(sa.insert(schema.authority).values(row))
+    create_backup(home, file := tmp_path / "mesh.zip")
+    assert "`mesh ca retire` again" in run("restore", file, "--home", tmp_path / "new", "--yes").output
+    assert open_authority(tmp_path / "new/driver", now).pem == ring.bundle
