@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -50,6 +51,7 @@ def restore(file: Path, url: str, storage: str, names: tuple[str, ...], yes: boo
     from computemesh.sandbox.scheduler import check_hidden
 
     check_hidden(file, home_directory(home))
+    warn_about_passwords()
 
     def confirm(plan: RestorePlan) -> None:
         bar.stop()
@@ -85,6 +87,7 @@ def move(to: str, storage: str, home: Path | None) -> None:
     """
     from computemesh.driver.backup.move import move_mesh
 
+    warn_about_passwords()
     with _ProgressBar() as bar:
         summary = move_mesh(home_directory(home), to, storage, bar.update)
     click.echo(f"The mesh now uses the database {summary.database} and the files in {summary.storage}.")
@@ -93,6 +96,15 @@ def move(to: str, storage: str, home: Path | None) -> None:
     if summary.obsolete:
         click.echo(f"You can delete {', '.join(summary.obsolete)}.")
     click.echo("Start the driver with `mesh up`.")
+
+
+def warn_about_passwords(advice: str = "Put it in ~/.pgpass or in the file store's own configuration") -> None:
+    """Warn if the command line has a password. Schedulers can read command lines, unless bubblewrap hides them."""
+    from computemesh.driver.state.secret_files import has_password
+
+    if any(map(has_password, sys.argv)):
+        text = f"Other accounts, and possibly users' schedulers, can read the password in this command line. {advice}."
+        click.secho(f"Warning: {text}", fg="yellow", err=True)
 
 
 def _describe_lost(names: Sequence[str]) -> str:

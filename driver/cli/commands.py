@@ -17,7 +17,7 @@ import click
 
 from computemesh.driver.cli.api_keys import api_keys
 from computemesh.driver.cli.audit import audit
-from computemesh.driver.cli.backup import backup, restore, state
+from computemesh.driver.cli.backup import backup, restore, state, warn_about_passwords
 from computemesh.driver.cli.ca import ca as ca_group
 from computemesh.driver.cli.clusters import clusters
 from computemesh.driver.cli.connection import connect, connect_as_admin
@@ -255,6 +255,7 @@ def up(
     defaults = load_listen_config(directory) or ListenConfig(
         directory, config.get("driver.host"), config.get("driver.port"), config.get("driver.scheduler-port")
     )
+    warn_about_passwords("The driver saves the URL, so restart it without this option")
     if bundle is not None:
         defaults = install_bundle(defaults, bundle)
     for name in URL_VARIABLES:  # They can contain passwords, which no child process needs.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Mapping
 from pathlib import Path
 from urllib.parse import unquote
@@ -36,3 +37,14 @@ def list_secret_files(environment: Mapping[str, str], *urls: str) -> list[Path]:
     if home := environment.get("HOME"):
         names += [f"{home}/{name}" for name in _DEFAULTS if os.path.lexists(Path(home, name))]
     return [Path(name) for name in names if name]
+
+
+def has_password(text: str) -> bool:
+    """Return whether `text` contains a URL with a password.
+
+    Examples
+    --------
+    >>> has_password("--state=postgresql://mesh:secret@db/mesh"), has_password("postgresql://mesh@db:5432/mesh")
+    (True, False)
+    """
+    return re.search(r"://([^/@]*:.*@|.*[?&](ssl)?password=)", text) is not None

@@ -39,3 +39,10 @@ def test_default_files_and_those_of_the_file_store(tmp_path):
     (tmp_path / ".pgpass").touch()
     files = list_secret_files({"HOME": str(tmp_path), "GOOGLE_APPLICATION_CREDENTIALS": "/opt/key.json"})
     assert set(files) == {tmp_path / ".pgpass", Path("/opt/key.json")}
+
+
+@pytest.mark.parametrize(("url", "warns"), [("u:p@h/d", True), ("u@h/d?password=p", True), ("u@h:1/d", False)])
+def test_password_in_the_command_line(url, warns, tmp_path, monkeypatch):
+    arguments = ["state", "move", "--to", f"postgresql://{url}", "--home", str(tmp_path)]
+    monkeypatch.setattr("sys.argv", ["mesh", *arguments])
+    assert ("can read the password" in CliRunner().invoke(commands, arguments).output) == warns
