@@ -44,7 +44,7 @@ class Storage:
         """The directory, or None for a remote file system."""
 
     def __str__(self) -> str:
-        return re.sub(r"(://[^/:]*):.*@", r"\1:***@", self.url) or str(self.path)
+        return _hide_credentials(self.url) or str(self.path)
 
     def create(self, name: str) -> BinaryIO:
         """Open a new object. Write it inside `translate_errors`, and then call `finish`."""
@@ -143,7 +143,8 @@ class Storage:
     def unavailable_error(self, reason: str) -> StoreUnavailableError:
         """Return the error for a failed operation."""
         return StoreUnavailableError(
-            f"The driver cannot use its file store {self} ({reason:.300}). Try again later, or tell an administrator."
+            f"The driver cannot use its file store {self} ({_hide_credentials(reason):.300}). Try again later, "
+            "or tell an administrator."
         )
 
     def _check_marker(self) -> None:
@@ -242,6 +243,11 @@ def sync_directory(directory: Path) -> None:
             os.fsync(descriptor)
         finally:
             os.close(descriptor)
+
+
+def _hide_credentials(text: str) -> str:
+    """Remove the passwords and options from the URLs in `text`. Users see the errors of the file store."""
+    return re.sub(r"(://[^\s?]*\?)\S+", r"\1***", re.sub(r"(://[^/:]*):.*@", r"\1:***@", text))
 
 
 def _depth(prefix: str) -> int:

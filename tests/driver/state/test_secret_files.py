@@ -7,6 +7,7 @@ from click.testing import CliRunner
 
 from computemesh.driver.cli.commands import commands
 from computemesh.driver.state.secret_files import list_secret_files
+from computemesh.driver.state.storage import Storage
 from computemesh.sandbox.layers import Layer
 from computemesh.sandbox.scheduler import _LIMITS, SchedulerSandbox, check_hidden
 
@@ -46,3 +47,8 @@ def test_password_in_the_command_line(url, warns, tmp_path, monkeypatch):
     arguments = ["state", "move", "--to", f"postgresql://{url}", "--home", str(tmp_path)]
     monkeypatch.setattr("sys.argv", ["mesh", *arguments])
     assert ("can read the password" in CliRunner().invoke(commands, arguments).output) == warns
+
+
+@pytest.mark.parametrize("url", ["sftp://u:hunter2@h/p", "az://c/p?sig=hunter2"])
+def test_file_store_errors_have_no_credentials(url, tmp_path):
+    assert "hunter2" not in str(Storage(tmp_path, url).unavailable_error(f"cannot open {url}/name"))
