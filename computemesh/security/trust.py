@@ -16,7 +16,8 @@ def select_bundle(current: Sequence[bytes], chain: Sequence[bytes]) -> list[byte
     """Return the CAs to trust after a handshake with a driver that presented `chain`. All certificates are PEM.
 
     Only a driver with a certificate from the newest known CA can change the bundle. Neither an outdated driver nor a
-    thief of the previous key can therefore undo a rotation, or add a CA that would outlast it.
+    thief of the previous key can therefore undo a rotation this way. An agent also accepts a `TrustUpdate` from any
+    driver that it trusts, as it accepts upgrades.
     """
     certificate, *offered = chain
     if offered != list(current) and current[0] in offered and is_issued_by(certificate, current[0]):

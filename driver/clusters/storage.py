@@ -28,6 +28,8 @@ from computemesh.storage.content import hash_content
 
 logger = logging.getLogger(__name__)
 
+MIN_WRITE_INTERVAL = 0.02
+"""Seconds between one cluster's changes of entries. Each uses up to 4 ms of the event loop, and a transaction."""
 MAX_REFERENCES = 100_000
 """Limit for the total length of the lists of blocks in one cluster's entries."""
 PAGE_SIZE = 10_000
@@ -60,6 +62,8 @@ class _ClusterData:
     new_blocks: set[str] = field(default_factory=set)
     """The blocks that no entry refers to yet."""
     pending: int = 0
+    written_at: float = -math.inf
+    """The monotonic time of the last `WriteEntries`."""
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     """Keeps the requests in order."""
 
@@ -161,6 +165,8 @@ class ClusterStorage:
             case messages.ListEntries():
                 return StorageResponse(entries=_get_page(data.entries, operation.after or ""))
             case messages.WriteEntries():
+                await asyncio.sleep(data.written_at + MIN_WRITE_INTERVAL - time.monotonic())
+                data.written_at = time.monotonic()
                 try:
                     await self._write_entries(cluster, data, operation)
                 finally:
