@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 from typing import Literal
 
@@ -39,6 +38,8 @@ from computemesh.protocol.codec import decode_known, encode
 from computemesh.utils.errors import log_and_suppress
 
 CONNECT_TIMEOUT = 3.0  # seconds
+EXIT_REPORT_TIME = 1.0
+"""Seconds to wait for the exit of a scheduler after its link has failed. The exit may be the cause."""
 TUNNEL_CHUNK_SIZE = 2**18
 CALL_ERRORS = OSError, EOFError, asyncio.LimitOverrunError, ComputeMeshError
 
@@ -138,16 +139,32 @@ class RemoteHost:
 
     async def run(self, cluster: str, on_running: Callable[[], None], on_log: LineHandler) -> SchedulerExit:
         """See `SchedulerHost.run`."""
-        sockets = self.get_sockets(cluster)
+        sockets, link_failed = self.get_sockets(cluster), asyncio.Event()
+
+        async def serve_link(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            if not await self._tunnel(cluster, "link", reader, writer):
+                await asyncio.sleep(EXIT_REPORT_TIME)
+                link_failed.set()
+
+        async def serve_plots(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            await self._tunnel(cluster, "plots", reader, writer)
+
         self._directory.mkdir(mode=0o700, exist_ok=True)
         with contextlib.ExitStack() as stack:
             stack.callback(sockets.remove)
-            link = await asyncio.start_unix_server(partial(self._tunnel, cluster, "link"), sockets.link)
+            link = await asyncio.start_unix_server(serve_link, sockets.link)
             stack.callback(link.close)
-            plots = await asyncio.start_unix_server(partial(self._tunnel, cluster, "plots"), sockets.plots)
+            plots = await asyncio.start_unix_server(serve_plots, sockets.plots)
             stack.callback(plots.close)
             request = RunScheduler(term=self._term, cluster=cluster)
-            response = await self._peers.call(self.router, request, on_log, on_running)
+            call = asyncio.create_task(self._peers.call(self.router, request, on_log, on_running))
+            stack.callback(call.cancel)
+            failure = asyncio.create_task(link_failed.wait())
+            stack.callback(failure.cancel)
+            await asyncio.wait({call, failure}, return_when=asyncio.FIRST_COMPLETED)
+            if not call.done():  # Otherwise the supervisor would blame the scheduler, and kill it.
+                raise _unreachable_error(self.router, "the link to the scheduler has failed")
+            response = call.result()
         if not isinstance(response, Done) or response.exit is None:
             raise _unreachable_error(self.router, "its response is invalid")
         return response.exit
@@ -172,12 +189,16 @@ class RemoteHost:
         socket: Literal["link", "plots"],
         reader: asyncio.StreamReader,
         writer: asyncio.StreamWriter,
-    ) -> None:
+    ) -> bool:
+        """Forward one connection until it ends. Return False if the network has failed."""
         request = OpenTunnel(term=self._term, cluster=cluster, socket=socket)
         with contextlib.closing(writer), log_and_suppress(HostUnreachableError):
             async with self._peers.connect(self.router, request) as remote:
-                await self._peers.read_response(self.router, remote[0])
-                await splice((reader, writer), remote)
+                with log_and_suppress(HostUnreachableError):  # The scheduler may have closed its socket.
+                    await self._peers.read_response(self.router, remote[0])
+                    await splice((reader, writer), remote)
+                return remote[0].exception() is None
+        return False
 
 
 async def splice(first: Stream, second: Stream) -> None:

@@ -127,3 +127,19 @@ async def test_idle_handshakes_are_limited(follower, monkeypatch):
     follower.host.remove.assert_called_once()
     for _, writer in streams:
         writer.close()
+
+
+async def test_failed_link_makes_host_unreachable(follower, monkeypatch):
+    async def run(cluster, on_running, on_log):
+        on_running()
+        await asyncio.Event().wait()
+
+    follower.host.run, host, running = run, follower.connect(1), asyncio.Event()
+    call = asyncio.create_task(host.run("alice-1", running.set, print))
+    await running.wait()
+    monkeypatch.setattr("computemesh.driver.leadership.client.EXIT_REPORT_TIME", 0)
+    monkeypatch.setattr(asyncio, "open_connection", AsyncMock(side_effect=TimeoutError))
+    _, writer = await asyncio.open_unix_connection(host.get_sockets("alice-1").link)
+    with pytest.raises(HostUnreachableError, match="link"):
+        await asyncio.wait_for(call, 30)
+    writer.close()
