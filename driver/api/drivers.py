@@ -10,10 +10,12 @@ from computemesh.driver.api.base import ADMIN_ROLES, ApiHandler
 from computemesh.driver.api.operations import operation
 from computemesh.driver.clusters.service import ClusterService
 from computemesh.driver.leadership.membership import DriverService
+from computemesh.driver.state.errors import StoreUnavailableError
 from computemesh.driver.state.event_log import EventLog
 from computemesh.exceptions import RequestRejectedError
 from computemesh.models.drivers import DriverInfo
 from computemesh.security.certificates import Role
+from computemesh.utils.errors import log_and_suppress
 
 
 @dataclass(frozen=True)
@@ -82,7 +84,8 @@ class ShutdownHandler(ApiHandler):
     async def post(self) -> ShutdownResult:
         """Stop all clusters and all drivers. Batch jobs stay in the queue."""
         await self.clusters.stop_all(f"{self.peer.name} ran `mesh down`")
-        await self.allocations.run_round()  # The agents stop their workers.
+        with log_and_suppress(StoreUnavailableError):
+            await self.allocations.run_round()  # The agents stop their workers.
         result = ShutdownResult(await self.drivers.shut_down_followers())
         asyncio.get_running_loop().call_soon(self.drivers.local.shut_down)
         return result

@@ -58,6 +58,8 @@ class ClusterService:
         """Why each cluster must be stopped whose `Cluster.run` has ended."""
         self._stop_reasons: dict[str, tuple[str, str]] = {}
         """The user and the reason for each recently stopped cluster."""
+        self._closed = False
+        """Whether `stop_all` or `detach` was called. Nothing would stop a cluster that starts later."""
         self._stopped_scheduler_starts = -sum(record.scheduler_starts for record in self._state.clusters.values())
 
     @property
@@ -107,6 +109,8 @@ class ClusterService:
 
     def start(self, user: str, request: ClusterRequest) -> Cluster:
         """Return the cluster of `user` that matches `request`, or start a new one."""
+        if self._closed:
+            raise RequestRejectedError("The driver is stopping. Try again when a driver is running.", 503)
         _check_request(request)
         if request.options is not None:
             self._check_options(user, request.options)
@@ -179,13 +183,15 @@ class ClusterService:
         await asyncio.gather(*(hosts.own.remove(name, graceful=False) for name in present if name not in own))
 
     async def stop_all(self, reason: str) -> None:
-        """Stop all clusters, and wait for their schedulers to exit."""
+        """Stop all clusters, and wait for their schedulers to exit. No cluster can start afterward."""
         for cluster in self.list():
             self.stop(cluster, reason)
+        self._closed = True
         await asyncio.gather(*self._cleanups)
 
     async def detach(self) -> None:
         """Disconnect from all schedulers. They keep running for the next leader."""
+        self._closed = True
         tasks = [*self._runs.values(), *self._cleanups]
         for task in self._runs.values():
             task.cancel()

@@ -16,6 +16,7 @@ from computemesh.driver.state.caller import Caller, set_caller
 from computemesh.driver.state.journal import Journal
 from computemesh.driver.state.model import DriverRecord
 from computemesh.environments.compatibility import MAX_PACKAGES
+from computemesh.exceptions import RequestRejectedError
 from computemesh.models.clusters import AllocationState, AllocationStatus, ClusterRequest, Demand
 from computemesh.models.environment import EnvironmentSpec, Package
 from computemesh.models.node import HarvestState, NodeInfo, TaskAllowlist
@@ -190,6 +191,16 @@ async def test_failed_stop_changes_nothing(driver, monkeypatch):
         with pytest.raises(OSError, match="disk full"):
             driver.clusters.stop(cluster, "it was idle")
     assert driver.clusters.list() == [cluster]
+
+
+async def test_no_cluster_starts_during_shutdown(driver):
+    await start(driver)
+    shutdown = asyncio.create_task(driver.clusters.stop_all("test"))
+    await asyncio.sleep(0)
+    with pytest.raises(RequestRejectedError, match="is stopping"):
+        driver.clusters.start("alice", request())
+    await shutdown
+    assert not driver.events.state.clusters
 
 
 async def test_checks_continue_after_error(driver, monkeypatch):
