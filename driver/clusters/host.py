@@ -188,9 +188,13 @@ class LocalHost:
 
     async def remove(self, cluster: str, graceful: bool) -> None:
         """See `SchedulerHost.remove`."""
+        await asyncio.shield(self.start_removal(cluster, graceful))
+
+    def start_removal(self, cluster: str, graceful: bool) -> asyncio.Task[None]:
+        """Run `remove` in the background, unless it is in progress."""
         if cluster not in self._removals:
             self._removals[cluster] = asyncio.create_task(self._remove(cluster, graceful))
-        await asyncio.shield(self._removals[cluster])
+        return self._removals[cluster]
 
     async def enforce_limits(self) -> None:
         """Kill the schedulers that use more memory or disk space than ``clusters.scheduler-memory``."""

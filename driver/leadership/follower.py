@@ -61,5 +61,6 @@ class Follower:
         self._error, self.addresses, self._admin_revoked = "", response.addresses, response.admin_revoked
         if self._peers.observe_term(response.term):
             # A replacement may be running. A graceful stop would close its workers and clients.
-            await asyncio.gather(*(self._local.host.remove(name, graceful=False) for name in response.stale_clusters))
+            for name in response.stale_clusters:
+                self._local.host.start_removal(name, graceful=False)  # A slow removal must not delay heartbeats.
         return True
