@@ -9,14 +9,13 @@ import shutil
 from collections.abc import Callable
 from pathlib import Path
 
+from computemesh.driver.clusters.host import STOP_GRACE_PERIOD
 from computemesh.driver.clusters.process import SchedulerProcess
 from computemesh.driver.clusters.router_process import ROUTER_FILE, stop_router
 from computemesh.driver.clusters.service import record_stop
 from computemesh.driver.state.event_log import EventLog
 from computemesh.driver.state.model import ClusterRecord
 from computemesh.driver.state.recovery import open_journal
-
-STOP_GRACE_PERIOD = 5.0  # seconds
 
 
 def stop_clusters(home: Path, confirm: Callable[[list[ClusterRecord]], None]) -> None:

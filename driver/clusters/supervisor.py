@@ -23,9 +23,9 @@ START_TIMEOUT = 120.0
 """Seconds for a new or adopted scheduler to respond before it is killed."""
 MIN_RESTART_DELAY, MAX_RESTART_DELAY = 0.1, 30.0
 STABLE_UPTIME = 10.0
+"""The restart delay doubles if the scheduler exits within this many seconds, and is reset otherwise."""
 MAX_INTERRUPTED_STARTS = 3
 """How many schedulers in a row may be killed by a signal while they start."""
-"""The restart delay doubles if the scheduler exits within this many seconds, and is reset otherwise."""
 MAX_RESPONSE_VALUES = 500_000
 MAX_MESSAGE_SIZE = 16 * 2**20
 MAX_LOAD = 0.2
