@@ -158,7 +158,8 @@ async def serve(
 async def _serve_driver(link: DriverLink) -> None:
     await link.run()
     # Closing the scheduler would close its workers and clients. They keep their work for the next driver's scheduler.
-    os._exit(0)
+    # Status 0 would tell the next leader that a client has shut the cluster down.
+    os._exit(1)
 
 
 async def _wait_for_signal() -> None:

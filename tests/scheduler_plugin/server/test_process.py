@@ -170,7 +170,7 @@ async def test_serves_requests_until_orphaned(tmp_path):
         assert (await driver.wait_for(WorkerUpdate, lambda update: update.removed)).node == "desk"
         driver.crash()
         async with asyncio.timeout(20):
-            assert await process.wait() == 0, "the scheduler exits if no driver reconnects"
+            assert await process.wait() == 1, "the scheduler exits without a driver, but not as if a client asked"
 
 
 async def test_certificate_is_required(tmp_path):
