@@ -26,7 +26,7 @@ from computemesh.models.environment import EnvironmentSpec
 logger = logging.getLogger(__name__)
 
 STOP_GRACE_PERIOD = 5.0
-"""Seconds between SIGTERM and SIGKILL."""
+"""Seconds between SIGINT and SIGKILL."""
 MAX_UNREAD_LINES = 200
 """Lines of a scheduler's output that are kept while no leader reads them."""
 

@@ -158,13 +158,13 @@ class SchedulerProcess:
                 os.killpg(self.state.pid, signal.SIGKILL)
 
     async def stop(self, grace: float) -> None:
-        """Stop the process and its descendants. SIGKILL follows SIGTERM after `grace` seconds, or replaces it at 0."""
+        """Stop the process and its descendants. SIGKILL follows SIGINT after `grace` seconds, or replaces it at 0."""
         if grace and self.running:
             with contextlib.suppress(psutil.Error, TimeoutError):
                 leader = psutil.Process(self.state.pid)
                 # bubblewrap does not forward signals.
                 for process in leader.children(recursive=True) if self.state.layer is Layer.BUBBLEWRAP else [leader]:
-                    process.terminate()
+                    process.send_signal(signal.SIGINT)
                 async with asyncio.timeout(grace):
                     await self.wait()
         self.kill()

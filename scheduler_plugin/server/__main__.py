@@ -108,7 +108,7 @@ async def serve(
     plots_socket: socket.socket | None,  # serves Dask's plots to the driver
     directory: Path,
 ) -> None:
-    """Run the scheduler until it is closed, receives SIGTERM or SIGINT, or loses its driver permanently.
+    """Run the scheduler until it is closed, receives SIGINT, or loses its driver permanently.
 
     Raises
     ------
@@ -165,8 +165,9 @@ async def _serve_driver(link: DriverLink) -> None:
 async def _wait_for_signal() -> None:
     received = asyncio.Event()
     loop = asyncio.get_running_loop()
-    for signum in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(signum, received.set)
+    # Only the driver sends SIGINT. A machine that shuts down sends SIGTERM, which must leave the workers running.
+    loop.add_signal_handler(signal.SIGINT, received.set)
+    loop.add_signal_handler(signal.SIGTERM, os._exit, 128 + signal.SIGTERM)  # Process 1 has no default action.
     await received.wait()
 
 

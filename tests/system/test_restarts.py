@@ -19,7 +19,7 @@ from computemesh.exceptions import AuthenticationError, RequestRejectedError
 from computemesh.net.api_client import DriverClient, enroll
 from computemesh.security.certificates import Role
 from computemesh.security.credentials import load_identity
-from computemesh.testing import MeshHarness, is_alive, run_cli, wait_for
+from computemesh.testing import MeshHarness, command_line, is_alive, run_cli, wait_for
 from tests.system.conftest import new_cluster, wait_for_file
 
 pytestmark = pytest.mark.e2e
@@ -72,6 +72,15 @@ def test_new_driver_adopts_scheduler(cluster: MeshHarness, stop_signal):
     assert not cluster.tree("driver")
     cluster.start_driver()
     assert not cluster.api.clusters()
+
+
+def test_terminated_scheduler_is_replaced(cluster: MeshHarness):
+    cluster.start_nodes("desk")
+    with cluster.dask_client() as client:
+        future = client.scatter(7)
+        os.kill(next(p.pid for p in reversed(cluster.tree("driver")) if "--link-fd" in command_line(p)), signal.SIGTERM)
+        wait_for(lambda: len(cluster.events("scheduler-started")) == 2, "the scheduler to restart")
+        assert future.result(60) == 7
 
 
 def test_down_lists_losses(cluster: MeshHarness):
