@@ -72,6 +72,8 @@ MAX_EVENT_SIZE = 2**14
 """Characters."""
 HOST_RETRY_INTERVAL = 0.5
 """Seconds between attempts to reach the driver that runs a scheduler."""
+MAX_START_RETRIES, START_RETRY_INTERVAL = 20, 15.0
+"""The limit and the interval in seconds of the retries for a scheduler that has run before."""
 
 
 class HostDirectory(Protocol):
@@ -326,13 +328,27 @@ class Cluster:
 
         Cancelling leaves the scheduler running.
         """
-        try:
-            while not await self._run_on_host():  # noqa: ASYNC110 - polls another machine
+        failures, starts = 0, self.scheduler_starts
+        while True:
+            try:
+                await self._run_on_host()
+            except HostUnreachableError as error:
+                self._progress = f"Waiting for the scheduler's driver. {error}"[:MAX_LINE_LENGTH]
                 await asyncio.sleep(HOST_RETRY_INTERVAL)
-        except (EnvironmentBuildError, OSError) as error:
-            self._fail(f"The driver cannot build the environment for the scheduler: {error}")
-        except SchedulerStartError as error:
-            self._fail("\n".join([f"The scheduler failed to start ({error}). Its log ends with:", *self.get_logs(5)]))
+                continue
+            except (EnvironmentBuildError, OSError) as error:
+                problem = f"The driver cannot build the environment for the scheduler: {error}"
+            except SchedulerStartError as error:
+                problem = "\n".join([f"The scheduler failed to start ({error}). Its log ends with:", *self.get_logs(5)])
+            else:
+                return
+            failures, starts = 1 + failures * (starts == self.scheduler_starts), self.scheduler_starts
+            # The environment has worked before, so the cause may be an outage. A failure would end the cluster's work.
+            if not starts or failures > MAX_START_RETRIES:
+                self._fail(problem)
+                return
+            self._report_progress(f"Retry {failures} of {MAX_START_RETRIES} in {START_RETRY_INTERVAL:g} s. {problem}")
+            await asyncio.sleep(START_RETRY_INTERVAL)
 
     async def close(self) -> None:
         """Stop the scheduler and remove its files. `run` must have ended."""
@@ -399,27 +415,21 @@ class Cluster:
             return "tls://" + format_address(host, parse_address(self._router)[1])
         return f"tls://{self._router}"
 
-    async def _run_on_host(self) -> bool:
-        """Return True after a client's shutdown, and False if the scheduler's driver is unreachable."""
+    async def _run_on_host(self) -> None:
         hosts, record = self._context.hosts, self.record
+        if (router := hosts.get_router(record.driver)) != self._router:
+            self._router = router
+            self.reconfigure()
+        host = hosts.get_host(record.driver)
+        await host.prepare(self.id, self.user, record.environment, self._report_progress)
+        self._progress, self.accepts_workers = "", True
+        self._context.changed.set()
+        updates = asyncio.create_task(self._install_packages(host))
         try:
-            if (router := hosts.get_router(record.driver)) != self._router:
-                self._router = router
-                self.reconfigure()
-            host = hosts.get_host(record.driver)
-            await host.prepare(self.id, self.user, record.environment, self._report_progress)
-            self._progress, self.accepts_workers = "", True
-            self._context.changed.set()
-            updates = asyncio.create_task(self._install_packages(host))
-            try:
-                await self.supervisor.run(host)
-            finally:
-                updates.cancel()
-                self._update_settled()
-        except HostUnreachableError as error:
-            logger.debug("Cluster %s: %s", self.id, error)
-            return False
-        return True
+            await self.supervisor.run(host)
+        finally:
+            updates.cancel()
+            self._update_settled()
 
     def _build_overlay(self, node: str, digest: str) -> NodeOverlay:
         allocation, status = self.allocations[node], self.get_status(node)

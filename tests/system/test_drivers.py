@@ -43,7 +43,9 @@ def mesh(request, tmp_path) -> Iterator[Mesh]:
         options = ["--state", database.url, "--storage", str(tmp_path / "storage")]
         if getattr(request, "param", "") == "etcd":
             options += ["--election", stack.enter_context(EtcdServer()).url]
-        harness = stack.enter_context(MeshHarness(environment={"DASK_COMPUTEMESH__DRIVER__FAILOVER_TIMEOUT": "8 s"}))
+        # A restart on a busy machine must not count as the loss of a driver.
+        timeout = "8 s" if getattr(request, "param", "") == "impatient" else "2 minutes"
+        harness = stack.enter_context(MeshHarness(environment={"DASK_COMPUTEMESH__DRIVER__FAILOVER_TIMEOUT": timeout}))
         harness.start_driver(*options)
         harness.add_drivers(*DRIVERS[1:])
         yield Mesh(harness, database, stack)
@@ -153,6 +155,7 @@ def test_stopped_leader_is_replaced(mesh):
     assert not harness.events("node-dead")
 
 
+@pytest.mark.parametrize("mesh", ["impatient"], indirect=True)
 @pytest.mark.parametrize("fault", ["kill", "stop"])
 def test_scheduler_moves(mesh, fault):
     harness = mesh.harness

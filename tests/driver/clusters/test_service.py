@@ -15,6 +15,7 @@ from computemesh.driver.clusters.service import choose_driver
 from computemesh.driver.state.caller import Caller, set_caller
 from computemesh.driver.state.journal import Journal
 from computemesh.driver.state.model import DriverRecord
+from computemesh.environments.builder import EnvironmentBuildError
 from computemesh.environments.compatibility import MAX_PACKAGES
 from computemesh.exceptions import RequestRejectedError
 from computemesh.models.clusters import AllocationState, AllocationStatus, ClusterRequest, Demand
@@ -31,6 +32,9 @@ PROJECT = Package("project", "1.0", "project-1.0-py3-none-any.whl", "1" * 64, fi
 
 def request(*packages, cluster=""):
     return ClusterRequest(EnvironmentSpec("3.11", (MESH, *packages)), cluster=cluster)
+
+
+run_cluster = Cluster.run
 
 
 @pytest.fixture
@@ -182,6 +186,18 @@ async def test_no_certificates_without_lease(driver):
         driver.drivers.set_lease_expired(expired)
         await driver.allocations.run_round()
         assert (allocation.configured_at < 0) == expired
+
+
+@pytest.mark.parametrize(("starts", "errors", "failed"), [(0, 1, True), (1, 20, False), (1, 21, True)])
+async def test_only_known_scheduler_is_retried(driver, monkeypatch, starts, errors, failed):
+    cluster = await start(driver)
+    cluster.scheduler_starts = starts
+    monkeypatch.setattr("computemesh.driver.clusters.cluster.START_RETRY_INTERVAL", 0)
+    outcomes = [EnvironmentBuildError("the index is down")] * errors + [None]
+    monkeypatch.setattr(driver.drivers.own, "prepare", AsyncMock(side_effect=outcomes))
+    monkeypatch.setattr(cluster.supervisor, "run", AsyncMock())
+    await run_cluster(cluster)
+    assert cluster.failed == failed
 
 
 async def test_failed_stop_changes_nothing(driver, monkeypatch):
