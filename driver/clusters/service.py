@@ -159,7 +159,10 @@ class ClusterService:
         """Stop the clusters of a revoked user. If `name` was a node, make all clusters reject its certificates."""
         for cluster in self.list(name):
             cluster.supervisor.kill("revoked credentials")
-            self.stop(cluster, "its user was revoked")
+            self._runs[cluster.id].cancel()
+            self._ended[cluster.id] = "its user was revoked"  # If the next write fails, `check` repeats it.
+        for cluster in self.list(name):
+            self.stop(cluster, self._ended[cluster.id])
         for cluster in self.list():
             if name in cluster.record.revoked_nodes:
                 cluster.allocations.pop(name, None)

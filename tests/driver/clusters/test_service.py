@@ -13,6 +13,7 @@ from computemesh.driver.app import ListenConfig, create_driver
 from computemesh.driver.clusters.cluster import Cluster, limit_demand
 from computemesh.driver.clusters.service import choose_driver
 from computemesh.driver.state.caller import Caller, set_caller
+from computemesh.driver.state.errors import StoreUnavailableError
 from computemesh.driver.state.journal import Journal
 from computemesh.driver.state.model import DriverRecord
 from computemesh.environments.builder import EnvironmentBuildError
@@ -198,6 +199,16 @@ async def test_only_known_scheduler_is_retried(driver, monkeypatch, starts, erro
     monkeypatch.setattr(cluster.supervisor, "run", AsyncMock())
     await run_cluster(cluster)
     assert cluster.failed == failed
+
+
+async def test_revocation_outlasts_outage(driver, monkeypatch):
+    await start(driver)
+    with monkeypatch.context() as patch:
+        patch.setattr(Journal, "append", Mock(side_effect=StoreUnavailableError("down")))
+        with pytest.raises(StoreUnavailableError):
+            driver.clusters.revoke("alice")
+    driver.clusters.check()
+    assert not driver.clusters.list()
 
 
 async def test_failed_stop_changes_nothing(driver, monkeypatch):
