@@ -37,6 +37,7 @@ from computemesh.scheduler_plugin.placement.constraints import ConstraintIndex
 from computemesh.scheduler_plugin.recovery.graphs import (
     Graph,
     find_needed,
+    find_reused,
     find_shuffles,
     load_graphs,
     merge_graphs,
@@ -279,6 +280,7 @@ class Adoption:
         try:
             loaded = await offload(load_graphs, graphs)
             tasks, owned = await offload(merge_graphs, loaded, keys)
+            reused = await offload(find_reused, loaded, tasks, owned, keys, reused)
             for key in [key for graph in loaded for key in graph.actors if key in finished]:
                 tasks.pop(key, None)  # A new instance would not have the actor's state.
             await self.wait_for_workers()

@@ -6,6 +6,7 @@ Submitting the graphs one by one would compute released inputs again, although o
 from __future__ import annotations
 
 import logging
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -52,18 +53,62 @@ def merge_graphs(graphs: Sequence[Graph], keys: Iterable[Key]) -> tuple[Tasks, l
     """Return the tasks that `keys` depend on, and for each graph the keys that it defines.
 
     As in Dask, the first definition of a key counts. The exception is an output of a later graph, which reuses the key.
+    A definition that only released outputs needed does not count, because the previous scheduler had forgotten it.
     """
-    owners: dict[Key, int] = {}
-    for index, graph in reversed(list(enumerate(graphs))):
-        owners.update(dict.fromkeys(graph.tasks, index))
-    for index, graph in enumerate(graphs):
-        owners.update((key, index) for key in graph.message["keys"] if key in graph.tasks)
+    keys = list(keys)
+    owners = _find_owners(graphs, _find_live(graphs, keys))
     merged = {key: graphs[index].tasks[key] for key, index in owners.items()}
     tasks = {key: merged[key] for key in find_needed(merged, keys) if key in merged}
     owned: list[list[Key]] = [[] for _ in graphs]
     for key in tasks:
         owned[owners[key]].append(key)
     return tasks, owned
+
+
+def _find_owners(graphs: Sequence[Graph], defined: Sequence[Collection[Key]]) -> dict[Key, int]:
+    owners: dict[Key, int] = {}
+    for index in reversed(range(len(graphs))):
+        owners.update(dict.fromkeys(defined[index], index))
+    for index, graph in enumerate(graphs):
+        owners.update((key, index) for key in graph.message["keys"] if key in defined[index])
+    return owners
+
+
+def _find_live(graphs: Sequence[Graph], keys: Iterable[Key]) -> list[set[Key]]:
+    """Return for each graph the tasks that `keys` need from it."""
+    owners = _find_owners(graphs, [graph.tasks for graph in graphs])
+    live: list[set[Key]] = [set() for _ in graphs]
+    pending = list(keys)
+    while pending:
+        if (index := owners.get(key := pending.pop())) is not None:
+            tasks = graphs[index].tasks
+            for needed in find_needed(tasks, [key], live[index].__contains__):
+                (live[index].add if needed in tasks else pending.append)(needed)
+    return live
+
+
+def find_reused(
+    graphs: Sequence[Graph], tasks: Tasks, owned: Sequence[list[Key]], wanted: Iterable[Key], outputs: Iterable[Key]
+) -> set[Key]:
+    """Return the keys under which a worker may have the work of a released graph.
+
+    `tasks` and `owned` are from `merge_graphs` for `wanted`. `outputs` were submitted again right after their release.
+    """
+    reused, redefined = set(outputs), set[Key]()
+    for graph, keys, live in zip(graphs, owned, _find_live(graphs, wanted), strict=True):
+        if roots := reused.intersection(graph.message["keys"]):
+            reused |= find_needed(graph.tasks, roots).intersection(keys)
+        shared = (key for key in graph.tasks if key not in live and key in tasks)
+        redefined.update(key for key in shared if tasks[key] != graph.tasks[key])
+    dependents = defaultdict(list)
+    for key, task in tasks.items() if redefined else ():
+        for dependency in task.dependencies:
+            dependents[dependency].append(key)
+    pending = list(redefined)
+    while pending:
+        reused.add(key := pending.pop())
+        pending += dependents.pop(key, ())
+    return reused
 
 
 def find_needed(tasks: Tasks, keys: Iterable[Key], is_available: Callable[[Key], bool] = lambda key: False) -> set[Key]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dask._task_spec import Alias, Task, TaskRef
 
-from computemesh.scheduler_plugin.recovery.graphs import Graph, find_needed, find_shuffles, merge_graphs
+from computemesh.scheduler_plugin.recovery.graphs import Graph, find_needed, find_reused, find_shuffles, merge_graphs
 
 
 def make_graph(outputs: str, **dependencies: str) -> Graph:
@@ -22,6 +22,21 @@ def test_merge_drops_unrelated_tasks():
 def test_later_output_replaces_definition():
     graphs = [make_graph("b", a="", b=""), make_graph("a", a="b")]
     assert merge_graphs(graphs, "a")[0]["a"] is graphs[1].tasks["a"]
+
+
+def test_released_definition_does_not_count():
+    graphs = [make_graph("k", a="", b="a", k=""), make_graph("c", a="s", c="a")]
+    assert merge_graphs(graphs, "kc")[0]["a"] is graphs[1].tasks["a"]
+
+
+def test_redefined_key_and_its_dependents_are_reused():
+    graphs = [make_graph("b", a="", m="a", u="", b="mu"), make_graph("c", a="s", m="a", u="", c="mu")]
+    assert find_reused(graphs, *merge_graphs(graphs, "c"), "c", "") == set("amc")
+
+
+def test_inputs_of_reused_output_are_reused():
+    graphs = [make_graph("x", x=""), make_graph("c", a="x", c="a")]
+    assert find_reused(graphs, *merge_graphs(graphs, "c"), "c", "c") == set("ac")
 
 
 def test_inputs_of_available_keys_are_not_needed():
