@@ -301,8 +301,8 @@ class ClientFailover:
     def _handle_roster(self, names: Collection[ObjectName], **_: object) -> None:
         self._names.update(names)
 
-    def _handle_probe(self, number: int, forgotten: Collection[Key]) -> None:
-        self.journal.confirm(number, forgotten)
+    def _handle_probe(self, number: int, forgotten: Collection[Key], epoch: int) -> None:
+        self.journal.confirm(number, forgotten, epoch)
         self._probing = False
 
     def _handle_restored(self, remaining: int, is_busy: bool) -> None:

@@ -15,7 +15,7 @@ from typing import Any
 from dask.typing import Key
 from distributed.protocol import Serialized
 
-from computemesh.protocol.failover import GraphMessage
+from computemesh.protocol.failover import EPOCH_FIELD, GraphMessage
 
 MAX_REPEATED_KEYS = 2000
 """Limit per probe for the released keys that the scheduler still knew at an earlier probe."""
@@ -26,13 +26,14 @@ class _Graph:
     message: GraphMessage
     outputs: set[Key]
     probe: int
+    epoch: int
 
 
 class GraphJournal:
     """Records a client's messages. Each entry has the number of the first probe that follows it."""
 
     def __init__(self) -> None:
-        self._probe, self._confirmed = 0, -1
+        self._probe, self._confirmed, self._epoch = 0, -1, 0
         self._graphs: dict[_Graph, None] = {}  # In the order of submission.
         self._owners: dict[Key, _Graph] = {}
         self._released: dict[Key, int] = {}
@@ -64,7 +65,7 @@ class GraphJournal:
             self._forget(key)
         # A frame can be a view of an array that the user modifies later.
         expression = Serialized(message["expr_ser"].header, [bytes(frame) for frame in message["expr_ser"].frames])
-        graph = _Graph({**message, "expr_ser": expression}, outputs, self._probe)
+        graph = _Graph({**message, "expr_ser": expression}, outputs, self._probe, self._epoch)
         self._graphs[graph] = None
         self._owners.update(dict.fromkeys(outputs, graph))
 
@@ -88,9 +89,11 @@ class GraphJournal:
         self._probe += 1
         return self._probe - 1, keys
 
-    def confirm(self, probe: int, forgotten: Iterable[Key]) -> None:
+    def confirm(self, probe: int, forgotten: Iterable[Key], epoch: int) -> None:
         """Apply the reply to a probe."""
-        self._confirmed = probe
+        self._confirmed, self._epoch = probe, epoch
+        for key in self._reused.keys() & self._owners.keys():
+            self._owners[key].epoch = epoch
         for key in forgotten:
             if self._released.get(key, probe + 1) <= probe:
                 self._forget(key)
@@ -118,7 +121,7 @@ class GraphJournal:
 
     def get_graphs(self) -> list[GraphMessage]:
         """Return the graphs in the order of their submission."""
-        return [{**graph.message, "keys": list(graph.outputs)} for graph in self._graphs]
+        return [{**graph.message, "keys": list(graph.outputs), EPOCH_FIELD: graph.epoch} for graph in self._graphs]
 
     def get_reused(self) -> list[Key]:
         """Return the keys that were submitted again before their release was confirmed."""

@@ -15,13 +15,15 @@ from computemesh.exceptions import SchedulerRestartedError
 INVENTORY_KEY = "mesh-inventory"
 """Key of the `Inventory` in a worker's registration metadata. The value is None on the first registration."""
 ROSTER_OP = "mesh-roster"
-"""Scheduler to workers and clients: remember the scheduler's ``id``, its ``clients``, and additional ``names``."""
+"""Scheduler to workers and clients: remember the ``id``, ``clients``, ``epoch``, and additional ``names``."""
 DESCRIBE_OP = "mesh_describe_failover"
 """Client to scheduler: return the scheduler's ``id`` and ``max_restarts``, and send `ROSTER_OP` from now on."""
 RESTORE_OP = "mesh-restore"
 """Client to scheduler: apply a `ClientState`. The reply counts the ``remaining`` tasks, and has ``is_busy``."""
 PROBE_OP = "mesh-probe"
-"""Client to scheduler: reply with those of the ``keys`` that the scheduler has forgotten."""
+"""Client to scheduler: reply with those of the ``keys`` that the scheduler has forgotten, and with its ``epoch``."""
+EPOCH_FIELD = "mesh-epoch"
+"""Field of a `GraphMessage`. A worker with an earlier epoch may have missed the release of the graph's keys."""
 
 GraphMessage = Mapping[str, Any]
 """The fields of Dask's ``update-graph`` message. Only ``expr_ser``, ``keys`` and ``span_metadata`` are required."""
@@ -53,6 +55,8 @@ class Inventory(TypedDict):
 
     results: Sequence[tuple[Any, ...]]
     running: Sequence[tuple[Any, ...]]
+    epoch: int
+    """The last epoch that the worker has received. The epoch advances after a client has released keys."""
     plugins: Collection[str]
     clients: Collection[str]
     names: Collection[ObjectName]

@@ -59,7 +59,7 @@ class WorkerFailover:
     def __init__(self, worker: Worker, settings: FailoverSettings) -> None:
         self._worker, self._settings, self._address = worker, settings, settings.get_address()
         self._threads = worker.state.nthreads
-        self._scheduler_id = ""
+        self._scheduler_id, self._epoch = "", 0
         self._clients: Collection[str] = ()
         self._names: set[ObjectName] = set()
         self._events: deque[tuple[float, dict[str, Any]]] = deque(maxlen=MAX_EVENTS)
@@ -144,6 +144,7 @@ class WorkerFailover:
                 if ts.state == "memory"
             ],
             running=[tuple(self._describe(ts)) for ts in running if self._inherited[ts.key]],
+            epoch=self._epoch,
             plugins=list(self._worker.plugins),
             clients=list(self._clients),
             names=list(self._names),
@@ -196,8 +197,8 @@ class WorkerFailover:
         while is_connected and self._events and self._events[0][0] < start - OUTPUT_RETENTION:
             self._events.popleft()
 
-    def _handle_roster(self, id: str, clients: Collection[str], names: Collection[ObjectName]) -> None:  # noqa: A002
-        self._scheduler_id, self._clients = id, clients
+    def _handle_roster(self, id: str, clients: Collection[str], names: Collection[ObjectName], epoch: int) -> None:  # noqa: A002
+        self._scheduler_id, self._clients, self._epoch = id, clients, max(epoch, self._epoch)
         self._names.update(names)
 
 

@@ -13,7 +13,7 @@ import math
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
-from weakref import WeakValueDictionary
+from weakref import WeakKeyDictionary, WeakValueDictionary
 
 from dask.typing import Key
 from distributed.scheduler import Recs, TaskState, WorkerState
@@ -23,6 +23,7 @@ from computemesh import config
 from computemesh.exceptions import SchedulerRestartedError
 from computemesh.models.node import HarvestState, Health, Node
 from computemesh.protocol.failover import (
+    EPOCH_FIELD,
     INVENTORY_KEY,
     GraphMessage,
     Inventory,
@@ -87,6 +88,8 @@ class Adoption:
         """The held attempts."""
         self._restored: WeakValueDictionary[Key, TaskState] = WeakValueDictionary()
         """The tasks that may use the work of a late worker."""
+        self._task_epochs: WeakKeyDictionary[TaskState, int] = WeakKeyDictionary()
+        self._worker_epochs: dict[str, int] = {}
         self.awaits_clients: Callable[[], bool] = bool
         """Whether a client of the previous scheduler may still return."""
         self.awaits_datasets: Callable[[], bool] = bool
@@ -137,6 +140,7 @@ class Adoption:
             return
         ws.extra[INVENTORY_KEY] = None  # Dask sends the metadata to each client that asks for the workers.
         self._is_restart, self._held_until = True, time.monotonic() + HOLD_PERIOD
+        self._worker_epochs[ws.address] = inventory["epoch"]
         self.inventory_received(ws, inventory)
         self._add_results(ws, [StoredResult(*result) for result in inventory["results"]])
         for attempt in inventory["running"]:
@@ -147,6 +151,20 @@ class Adoption:
     def on_worker_removed(self, address: str) -> None:
         """Forget the worker's held attempts."""
         self._running = {key: entry for key, entry in self._running.items() if entry[0].address != address}
+        self._worker_epochs.pop(address, None)
+
+    def _may_adopt(self, ts: TaskState, ws: WorkerState) -> bool:
+        return self._restored.get(ts.key) is ts and not self._is_outdated(ws, self._task_epochs.get(ts, 0))
+
+    def _is_outdated(self, ws: WorkerState, epoch: int) -> bool:
+        """Return whether a worker had lost its scheduler before a graph of this epoch was submitted."""
+        return self._worker_epochs.get(ws.address, epoch) < epoch
+
+    def _has_outdated_work(self, key: Key, epoch: int) -> bool:
+        if key in self._running:
+            return self._is_outdated(self._running[key][0], epoch)
+        ts = self._scheduler.tasks.get(key)
+        return ts is not None and any(self._is_outdated(ws, epoch) for ws in ts.who_has or ())
 
     def _add_results(self, ws: WorkerState, results: Sequence[StoredResult]) -> None:
         scheduler, unwanted = self._scheduler, []
@@ -159,7 +177,7 @@ class Adoption:
             scheduler.client_desires_keys(new, HOLDER)
         for result in results:
             known = scheduler.tasks.get(result.key)
-            if known is None or self._restored.get(result.key) is not known or (known.actor and known.who_has):
+            if known is None or not self._may_adopt(known, ws) or (known.actor and known.who_has):
                 unwanted.append(result.key)
             elif known.state == "memory":
                 restore.add_replica(scheduler, known, ws, result.typename, result.actor)
@@ -176,7 +194,7 @@ class Adoption:
         key = attempt.key
         if (ts := self._scheduler.tasks.get(key)) is not None:
             is_ready = all(dependency.state == "memory" for dependency in ts.dependencies)
-            if self._restored.get(key) is ts and is_ready and self._attach(ts, ws, attempt):
+            if self._may_adopt(ts, ws) and is_ready and self._attach(ts, ws, attempt):
                 return
         elif key not in self._running or self._running[key][1].duplicate:
             self._discard([key])
@@ -288,6 +306,10 @@ class Adoption:
         finally:
             self._pending_restores -= 1
 
+        epochs = {
+            key: graph.message.get(EPOCH_FIELD, 0) for graph, own in zip(loaded, owned, strict=True) for key in own
+        }
+        self._discard([key for key, epoch in epochs.items() if self._has_outdated_work(key, epoch)])
         self._discard([*reused, *self._running.keys() & abandoned])
         excluded = {*reused, *self._discard_shuffles(tasks, active)}
         needed = find_needed(tasks, active, self._is_available)
@@ -299,6 +321,7 @@ class Adoption:
             recommendations = self._create_tasks(client, loaded, tasks, owned)
             scheduler.client_desires_keys(keys, client)
             self._restored.update((key, scheduler.tasks[key]) for key in tasks.keys() - excluded)
+            self._task_epochs.update((scheduler.tasks[key], epochs[key]) for key in epochs.keys() & tasks.keys())
             self._discard(self._running.keys() & tasks.keys() - needed)
             running = self._attach_all(needed)
         finally:

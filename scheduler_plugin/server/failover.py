@@ -55,6 +55,7 @@ class SchedulerFailover(SchedulerPlugin):
     def __init__(self, adapter: SchedulerAdapter, adoption: Adoption) -> None:
         self._adapter, self._scheduler, self._adoption = adapter, adapter.scheduler, adoption
         self._deadline = time.monotonic() + config.get_seconds("clusters.client-grace-period")
+        self._epoch = time.time_ns() // 1000  # Later than the epochs of previous schedulers.
         self._clients: set[str] = set()
         self._absent_clients: set[str] = set()
         self._returned_clients: set[str] = set()
@@ -78,7 +79,9 @@ class SchedulerFailover(SchedulerPlugin):
 
     def _announce(self, names: Iterable[ObjectName], workers: Iterable[str], clients: Iterable[str]) -> None:
         known = [*self._clients, *self._get_absent_clients()]
-        roster = [{"op": ROSTER_OP, "id": self._scheduler.id, "clients": known, "names": list(names)}]
+        roster = [
+            {"op": ROSTER_OP, "id": self._scheduler.id, "clients": known, "names": list(names), "epoch": self._epoch}
+        ]
         # Dask closes a worker that receives an unknown operation, and a worker may run an older version.
         states = self._scheduler.workers
         recipients = [address for address in workers if INVENTORY_KEY in (states[address].extra or {})]
@@ -147,7 +150,11 @@ class SchedulerFailover(SchedulerPlugin):
 
     def _probe(self, client: str, number: int, keys: Collection[Key]) -> None:
         forgotten = [key for key in keys if key not in self._scheduler.tasks]
-        self._scheduler.client_send(client, {"op": PROBE_OP, "number": number, "forgotten": forgotten})
+        if keys and client in self._clients:
+            self._epoch += 1
+            self._announce((), self._scheduler.workers, ())
+        reply = {"op": PROBE_OP, "number": number, "forgotten": forgotten, "epoch": self._epoch}
+        self._scheduler.client_send(client, reply)
 
     async def _restore(self, client: str, state: ClientState) -> None:
         """Dask handles the client's later messages only after this has returned."""

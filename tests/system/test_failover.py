@@ -244,6 +244,28 @@ def test_late_worker_is_adopted(shared_cluster, client):
     assert set(steps.get_counts().values()) == {1}
 
 
+@e2e
+def test_late_worker_has_outdated_result(shared_cluster, client):
+    value = client.submit(abs, -1, key="value", workers=["desk"])
+    assert value.result(TIMEOUT) == 1
+    worker, journal = psutil.Process(shared_cluster.worker_process("desk").pid), client.scheduler_comm.journal
+    processes = [worker, *worker.children(recursive=True)]
+    for process in processes:
+        process.suspend()
+    try:
+        kill(shared_cluster.scheduler_process())
+        wait_for_restore(client)
+        del value
+        wait_for(lambda: not len(journal), "the release")
+        value = client.submit(abs, -2, key="value", workers=["desk"])
+        wait_for(lambda: len(journal) and journal.is_confirmed, "the second graph to arrive")
+        kill(shared_cluster.scheduler_process())
+    finally:
+        for process in processes:
+            process.resume()
+    assert value.result(TIMEOUT) == 2
+
+
 def submit_from_task(steps: Steps) -> int:
     steps.run("outer")
     with worker_client() as client:

@@ -7,15 +7,16 @@ from distributed.protocol import Serialized
 
 from computemesh.net.failover import IDLE_UPTIME, STABLE_UPTIME, CrashCounter
 from computemesh.net.journal import GraphJournal
+from computemesh.protocol.failover import EPOCH_FIELD
 
 
 def submit(journal: GraphJournal, *keys: str, frame: bytes | bytearray = b"") -> None:
     journal.add_graph({"keys": set(keys), "expr_ser": Serialized({}, [frame])})
 
 
-def probe(journal: GraphJournal, known: str = "") -> None:
+def probe(journal: GraphJournal, known: str = "", epoch: int = 0) -> None:
     number, keys = journal.start_probe()
-    journal.confirm(number, [key for key in keys if key not in known])
+    journal.confirm(number, [key for key in keys if key not in known], epoch)
 
 
 def test_graph_is_kept_while_scheduler_knows_an_output():
@@ -35,7 +36,7 @@ def test_old_probe_does_not_forget_new_graph():
     number, keys = journal.start_probe()
     submit(journal, "a", frame=b"new")
     journal.release("a")
-    journal.confirm(number, keys)
+    journal.confirm(number, keys, 0)
     assert [graph["expr_ser"].frames for graph in journal.get_graphs()] == [[b"new"]]
 
 
@@ -47,6 +48,16 @@ def test_key_is_reused_until_confirmed():
     assert journal.get_reused() == ["a"]
     probe(journal)
     assert journal.get_reused() == []
+
+
+def test_graph_has_epoch_after_release_of_its_keys():
+    journal = GraphJournal()
+    probe(journal, epoch=1)
+    submit(journal, "a", "b")
+    journal.release("a")
+    submit(journal, "a")
+    probe(journal, known="a", epoch=2)
+    assert [graph[EPOCH_FIELD] for graph in journal.get_graphs()] == [1, 2]
 
 
 def test_frames_are_copied():
