@@ -59,7 +59,7 @@ from computemesh.sandbox.scheduler import SchedulerSandbox, check_hidden, choose
 from computemesh.sandbox.selection import configured_layer
 from computemesh.sandbox.users import SandboxUsers
 from computemesh.security.certificates import Role
-from computemesh.security.credentials import Identity, load_identity, write_private
+from computemesh.security.credentials import Identity, load_identity, save_identity_metadata, write_private
 from computemesh.utils.concurrency import LockHeldError, file_lock
 
 logger = logging.getLogger(__name__)
@@ -145,7 +145,7 @@ def lock_home(home: Path) -> Iterator[None]:
             yield
     except LockHeldError as error:
         raise HomeLockedError(
-            f"Another driver (process {error.holder or '?'}) is using {home}. Stop it, or use another --home."
+            f"A driver (process {error.holder or '?'}) is using {home}. Stop it first, or check --home."
         ) from None
 
 
@@ -230,6 +230,7 @@ async def serve(
         callbacks = ProcessCallbacks(
             lambda own, term: create_driver(listen, datetime.datetime.now(datetime.UTC), own, term),
             partial(_renew_identities, listen, local.record.address),
+            partial(_save_addresses, listen.home / "admin"),
             AuthorityFollower(directory, elector.store, issue_identities).update if elector else None,
             ready,
             lambda leader: following(leader, local.host.sandboxes.template),
@@ -292,6 +293,8 @@ def _check_settings(listen: ListenConfig) -> None:
         )
     if (listen.name and not re.fullmatch(r"[A-Za-z0-9._:-]+", listen.name)) or listen.name.count(":") == 1:
         raise ConfigurationError(f"Invalid --advertise {listen.name!r}. Use a host name or address, without a port.")
+    if listen.state and "://" not in listen.state:  # The value is not shown, because it can contain a password.
+        raise ConfigurationError("Invalid --state. Use a URL of the form postgresql://USER@HOST/DATABASE.")
     if listen.election and not listen.state:
         raise ConfigurationError("--election needs a database that the drivers share. Add --state postgresql://...")
     if listen.state and not listen.storage:
@@ -352,6 +355,12 @@ def _renew_identities(listen: ListenConfig, address: str, replace_admin: bool) -
     return load_identity(listen.home / "admin")
 
 
+def _save_addresses(directory: Path, addresses: tuple[str, ...]) -> None:
+    identity = load_identity(directory)
+    if addresses and addresses != identity.drivers:
+        save_identity_metadata(replace(identity, drivers=addresses))
+
+
 async def _close_host(home: Path, host: LocalHost) -> None:
     await host.close()
     if not host.count_running():  # Otherwise the router must keep them reachable.
@@ -382,7 +391,10 @@ def _bind(host: str, port: int, component: str, option: str) -> list[socket.sock
         return bind_sockets(port, host or None, backlog=BACKLOG, reuse_port=False)
     except OSError as error:
         if error.errno == errno.EADDRINUSE:
-            raise DriverError(f"Port {port} for the {component} is in use. Free it, or use another {option}.") from None
+            raise DriverError(
+                f"Port {port} for the {component} is in use. Free it, or use another {option}. If a stopped driver "
+                "with another --home has left schedulers running, run `mesh down` with that home."
+            ) from None
         raise DriverError(
             f"The {component} cannot listen on {host or 'all addresses'}, port {port}: {error.strerror}. "
             f"Check --host and {option}."

@@ -45,6 +45,8 @@ class ProcessCallbacks:
     """Starts a term and loads the services. The number is the term that the store must have, if any."""
     renew_identities: Callable[[bool], Identity]
     """See `Follower`."""
+    save_addresses: Callable[[tuple[str, ...]], None]
+    """Stores the drivers' addresses for the local administrator, whose commands must work when this driver is down."""
     update_authority: Callable[[], Awaitable[None]] | None
     """Copies a rotated CA from a shared state store. Called regularly while this driver is not the leader."""
     on_leading: Callable[[Driver], None]
@@ -151,6 +153,7 @@ class DriverProcess:
                 loop = asyncio.get_running_loop()
                 self._elector.start(lambda: loop.call_soon_threadsafe(self._changed.set))
                 jobs += [self._follow(self._elector), repeat(ROLE_CHECK_INTERVAL, self._update_authority)]
+                jobs.append(repeat(HEARTBEAT_INTERVAL, self._save_addresses))
             for job in jobs:
                 stack.callback(asyncio.create_task(job).cancel)
             while not self._stop.is_set():
@@ -166,6 +169,9 @@ class DriverProcess:
                 await asyncio.sleep(DRAIN_TIME)
             elif self.driver is not None and not config.get_seconds("driver.scheduler-orphan-timeout"):
                 await self.driver.clusters.stop_all("the driver was stopped")
+
+    def _save_addresses(self) -> None:
+        self._callbacks.save_addresses(self.get_readiness().addresses)
 
     async def _wake_on_stop(self) -> None:
         await self._stop.wait()
@@ -208,11 +214,13 @@ class DriverProcess:
             status = elector.status
             following = self.driver is None and status.leader not in ("", self._local.record.address)
             if following and (status.router != last_router or time.monotonic() - sent_at >= HEARTBEAT_INTERVAL):
-                last_router, sent_at = status.router, time.monotonic()
+                sent_at = time.monotonic()
                 try:
-                    if await self._follower.send_heartbeat(status.router) and not self._announced:
-                        self._announced = True
-                        self._callbacks.on_following(status.leader)
+                    if await self._follower.send_heartbeat(status.router):
+                        last_router = status.router  # A new leader refuses heartbeats until it has loaded the state.
+                        if not self._announced:
+                            self._announced = True
+                            self._callbacks.on_following(status.leader)
                 except Exception:
                     logger.exception("A heartbeat to the leader failed")
             await asyncio.sleep(HEARTBEAT_INTERVAL / 4)

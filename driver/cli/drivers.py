@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 from urllib.parse import quote
@@ -12,11 +13,14 @@ from urllib.parse import quote
 import click
 
 from computemesh.driver.cli.connection import connect_as_admin
+from computemesh.exceptions import DriverUnreachableError, NoLeaderError, OutcomeUnknownError
+from computemesh.security.certificates import Role
 from computemesh.security.credentials import home_directory
 from computemesh.utils.cli_options import with_home, with_json
 from computemesh.utils.formatting import escape_control_characters, format_count
 
 if TYPE_CHECKING:
+    from computemesh.driver.app import ListenConfig
     from computemesh.driver.state.model import ClusterRecord
     from computemesh.models.clusters import ClusterInfo
     from computemesh.models.drivers import DriverInfo
@@ -117,14 +121,33 @@ def down(yes: bool, home: Path | None) -> None:
 
     To restart or upgrade a driver without losing work, press Ctrl-C or send it SIGTERM instead.
     """
-    if _stop_leftovers(home_directory(home), yes):
-        return
-    client = connect_as_admin(home)
-    _confirm(_list_losses(client), yes)
-    unreachable = client.post("/v1/shutdown", {}, timeout=SHUTDOWN_TIMEOUT)["unreachable"]
+    with _lock_stopped_driver(directory := home_directory(home)) as listen:
+        if listen is not None and not listen.state:
+            _stop_clusters(directory, yes)
+            _stop_processes(directory, graceful=True)
+            click.echo("The mesh is down. Nodes stop their workers after the next `mesh up`.")
+            return
+        try:
+            unreachable = _shut_down(connect_as_admin(home), yes)
+        except DriverUnreachableError as error:
+            if listen is None:
+                raise
+            _stop_processes(directory, graceful=False)
+            if isinstance(error, NoLeaderError | OutcomeUnknownError):
+                raise
+            click.echo(
+                "No driver responds. This machine's schedulers are stopped, and restart after the next `mesh up`."
+            )
+            return
+        if listen is not None:
+            _stop_processes(directory, graceful=True)
     click.echo("The mesh is down. Nodes reconnect after the next `mesh up`.")
     if unreachable:
-        raise click.ClickException(f"These drivers did not respond, and may still run: {', '.join(unreachable)}.")
+        click.echo(
+            f"Warning: these drivers did not respond: {', '.join(unreachable)}. If their machines are running, stop "
+            "the drivers and run `mesh down` there to stop their schedulers.",
+            err=True,
+        )
 
 
 def _fetch_drivers(client: DriverClient) -> list[DriverInfo]:
@@ -134,30 +157,46 @@ def _fetch_drivers(client: DriverClient) -> list[DriverInfo]:
     return from_builtins(client.get("/v1/drivers"), list[DriverInfo])
 
 
-def _stop_leftovers(home: Path, yes: bool) -> bool:
-    """End the work of a mesh whose only driver has run in `home` and has stopped. Return False for other meshes."""
-    if not (home / "driver" / "listen.json").exists():
-        return False
-    import asyncio
+@contextmanager
+def _lock_stopped_driver(home: Path) -> Iterator[ListenConfig | None]:
+    """Lock `home` and yield its settings if a driver has run there and has stopped. Otherwise yield None."""
+    with ExitStack() as stack:
+        listen = None
+        if (home / "driver" / "listen.json").exists():
+            from computemesh.driver.app import HomeLockedError, load_listen_config, lock_home
 
-    from computemesh.driver.app import HomeLockedError, load_listen_config, lock_home
-    from computemesh.driver.shutdown import stop_clusters, stop_processes
+            with suppress(HomeLockedError):
+                stack.enter_context(lock_home(home))
+                listen = load_listen_config(home)
+        yield listen
+
+
+def _shut_down(client: DriverClient, yes: bool) -> list[str]:
+    """Stop the mesh through its leader, and return the drivers that did not respond."""
+    if client.identity.role is not Role.ADMIN:
+        raise click.ClickException(
+            "Only an administrator can stop the mesh. Use `mesh clusters stop` for your cluster."
+        )
+    _confirm(_list_losses(client), yes)
+    unreachable: list[str] = client.post("/v1/shutdown", {}, timeout=SHUTDOWN_TIMEOUT)["unreachable"]
+    return unreachable
+
+
+def _stop_clusters(home: Path, yes: bool) -> None:
+    from computemesh.driver.shutdown import stop_clusters
 
     def confirm(clusters: list[ClusterRecord]) -> None:
-        _confirm(
-            [f"cluster {record.id} of {record.user}: any tasks, results and named jobs" for record in clusters], yes
-        )
+        _confirm([f"cluster {row.id} of {row.user}: any tasks, results and named jobs" for row in clusters], yes)
 
-    if (listen := load_listen_config(home)) is None or listen.state:
-        return False
-    try:
-        with lock_home(home):
-            stop_clusters(home, confirm)
-            asyncio.run(stop_processes(home, graceful=True))
-    except HomeLockedError:
-        return False
-    click.echo("The mesh is down. Nodes stop their workers after the next `mesh up`.")
-    return True
+    stop_clusters(home, confirm)
+
+
+def _stop_processes(home: Path, graceful: bool) -> None:
+    import asyncio
+
+    from computemesh.driver.shutdown import stop_processes
+
+    asyncio.run(stop_processes(home, graceful))
 
 
 def _list_losses(client: DriverClient) -> list[str]:

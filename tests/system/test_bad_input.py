@@ -203,7 +203,7 @@ def test_port_in_use_and_second_driver(driver: MeshHarness, tmp_path):
         "--scheduler-port",
         str(scheduler_port),
     )
-    assert "Another driver (process" in assert_cli_error(result)
+    assert "A driver (process" in assert_cli_error(result)
 
 
 def test_unreachable_driver(driver: MeshHarness, tmp_path):

@@ -96,6 +96,18 @@ def test_roles(mesh):
     wait_for(lambda: DriverClient(load_identity(harness.get_home("second") / "admin")).status())
 
 
+def test_down_on_killed_driver(mesh):
+    harness = mesh.harness
+    mesh.connect("alice")
+    host = next(name for name, row in harness.list_drivers().items() if row.schedulers)
+    wait_for(lambda: len(load_identity(harness.get_home(host) / "admin").drivers) == 3, "the saved addresses")
+    harness.stop(host, signal.SIGKILL)
+    assert "of alice" in run(harness, "down", "--yes", driver=host)
+    assert not harness.tree(host)
+    assert [harness.processes[name].wait(60) for name in DRIVERS if name != host] == [0, 0]
+    assert "No driver responds" in run(harness, "down", driver=host)
+
+
 def test_driver_needs_bundle(mesh, tmp_path):
     harness = mesh.harness
     ports = "--port", str(harness.reserve_port()), "--scheduler-port", str(harness.reserve_port())
