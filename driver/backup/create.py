@@ -126,6 +126,8 @@ def _write_atomically(path: Path) -> Iterator[IO[bytes]]:
     if path.exists() and not path.is_file():
         raise ConfigurationError(f"{path} is not a regular file. Name a file for the backup.")
     path = path.resolve()
+    if not path.parent.is_dir():
+        raise ConfigurationError(f"The directory {path.parent} does not exist. Create it, or name another file.")
     descriptor, name = tempfile.mkstemp(prefix=f".{path.name}.", dir=path.parent)  # with mode 0600
     try:
         with os.fdopen(descriptor, "wb") as file:

@@ -75,7 +75,7 @@ def state() -> None:
     "--storage",
     default="",
     metavar="URL",
-    help="An empty directory or fsspec URL.  [default: the current one, or the home with 'sqlite']",
+    help="An empty directory or fsspec URL.  [default: the current shared one, or the home with 'sqlite']",
 )
 @with_home
 def move(to: str, storage: str, home: Path | None) -> None:

@@ -255,7 +255,7 @@ def up(
     defaults = load_listen_config(directory) or ListenConfig(
         directory, config.get("driver.host"), config.get("driver.port"), config.get("driver.scheduler-port")
     )
-    warn_about_passwords("The driver saves the URL, so restart it without this option")
+    warn_about_passwords("After a successful start the URL is saved, so restart the driver without this option")
     if bundle is not None:
         defaults = install_bundle(defaults, bundle)
     for name in URL_VARIABLES:  # They can contain passwords, which no child process needs.

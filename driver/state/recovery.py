@@ -146,7 +146,7 @@ class RecoveryPlan:
         """Return the plan as text for the administrator."""
         lines = ["The journal cannot be read. It will be moved to driver/damaged-journal-*."] if self.unreadable else []
         if self.retained:
-            lines.append("These nodes and users will have access, even if you revoked them after the journal's end:")
+            lines.append("These nodes and users will have access, even if you revoked them since this state was saved:")
             lines.extend(f"  {holder}" for holder in self.retained)
             lines.append("To exclude one, run this command with --revoke NAME.")
         else:
