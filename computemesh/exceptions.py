@@ -21,6 +21,7 @@
     ├── SerializationError
     ├── WorkspaceError
     ├── TaskInterruptedError
+    │   └── SchedulerRestartedError
     ├── TaskDiedError
     ├── QuorumError
     └── MultipleTasksFailedError

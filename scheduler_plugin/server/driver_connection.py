@@ -45,7 +45,6 @@ logger = logging.getLogger("computemesh.scheduler_plugin")
 
 MAX_QUEUED_MESSAGES = 1_000
 """Size of the send queue at which further events and log records are dropped and counted."""
-FIRST_CONNECTION_TIMEOUT = 120.0  # seconds
 LOG_FORMAT = "%(levelname)s %(name)s: %(message)s"
 SPEED_REPORT_INTERVAL = 10.0
 """Seconds between reports of learned node speeds."""
@@ -108,7 +107,8 @@ class DriverLink:
             If the driver disconnects before it sends the configuration.
         """
         self._listener.setblocking(False)
-        await self._accept(FIRST_CONNECTION_TIMEOUT)
+        # An orphan timeout of 0 does not apply to the driver that has started this process.
+        await self._accept(config.get_seconds("driver.scheduler-orphan-timeout") or None)
         self._serving = asyncio.create_task(self._serve())
         awaited: set[asyncio.Future[Any]] = {self._serving, self._first_configuration}
         await asyncio.wait(awaited, return_when=asyncio.FIRST_COMPLETED)
@@ -116,7 +116,7 @@ class DriverLink:
             raise ComputeMeshError("the driver disconnected before it sent the cluster's configuration")
         return self._first_configuration.result()
 
-    async def _accept(self, timeout: float) -> None:
+    async def _accept(self, timeout: float | None) -> None:
         try:
             async with asyncio.timeout(timeout):
                 connection, _ = await asyncio.get_running_loop().sock_accept(self._listener)

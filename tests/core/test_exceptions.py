@@ -36,10 +36,12 @@ def test_documented_hierarchy(text):
 def test_table_lists_every_leaf():
     rows = dict(re.findall(r"^\| `(\w+)` \| ([^|]*)\|", PAGE.read_text("utf-8"), flags=re.MULTILINE))
     leaves = {cls.__name__: cls for cls in CLASSES if not set(cls.__subclasses__()) & set(CLASSES)}
-    leaves["JobFailedError"] = exceptions.JobFailedError  # It has a subclass, but is also raised itself.
+    for name in "JobFailedError", "DriverUnreachableError", "TaskInterruptedError":
+        leaves[name] = getattr(exceptions, name)  # It has a subclass, but is also raised itself.
     assert set(rows) == set(leaves)
     for name, bases in rows.items():
-        built_in = [base.__name__ for base in leaves[name].__bases__ if base.__module__ == "builtins"]
+        built_in = [base.__name__ for base in leaves[name].__mro__ if base.__module__ == "builtins"][:1]
+        built_in = [base for base in built_in if base != "Exception"]
         assert re.findall(r"`(\w+)`", bases) == built_in
 
 

@@ -111,7 +111,7 @@ def test_graph_is_confined(stopped_cluster, layer):
     cluster.start_driver(**settings)
     wait_for(lambda: "adopted" in cluster.events("scheduler-started")[-1]["text"], "the adoption")
     assert all(map(is_alive, processes))
-    assert cluster.stop("driver") == 0
+    cluster.api.post("/v1/shutdown", {})
     wait_for(lambda: not any(map(is_alive, processes)), "the end of the scheduler's processes")
     assert not work.exists()
     assert "Scheduler at:" in (cluster.home / "logs" / "scheduler.log").read_text()

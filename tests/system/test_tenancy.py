@@ -135,8 +135,8 @@ def test_other_users_files_and_keys_are_hidden(harness, alice, bob):
     driver = harness.home / "driver"
     keys = [
         driver / "authority.key",
-        driver / "clusters" / alice.cluster / "authority.pem",
-        driver / "clusters" / bob.cluster / "authority.pem",
+        driver / "secret.key",
+        driver / "journal.sqlite",
         harness.home / "admin" / "own.key",
         harness.get_home("desk") / "node" / "own.key",
     ]

@@ -59,7 +59,7 @@ def set_status(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
 def run_up(monkeypatch: pytest.MonkeyPatch, home: Path, *options: str) -> tuple[ListenConfig | None, str]:
     """Return the listen configuration and output of ``mesh up``, without starting a driver."""
     configs: list[ListenConfig] = []
-    monkeypatch.setattr(app, "run", lambda listen, ready: configs.append(listen))
+    monkeypatch.setattr(app, "run", lambda listen, *callbacks: configs.append(listen))
     result = CliRunner().invoke(mesh, ["up", "--home", str(home), *options])
     return (configs[0] if configs else None), result.output
 
