@@ -136,7 +136,7 @@ def down(yes: bool, home: Path | None) -> None:
             if isinstance(error, NoLeaderError | OutcomeUnknownError):
                 raise
             click.echo(
-                "No driver responds. This machine's schedulers are stopped, and restart after the next `mesh up`."
+                "No driver responds. The schedulers here are stopped until the next `mesh up`."
             )
             return
         if listen is not None:
@@ -175,7 +175,7 @@ def _shut_down(client: DriverClient, yes: bool) -> list[str]:
     """Stop the mesh through its leader, and return the drivers that did not respond."""
     if client.identity.role is not Role.ADMIN:
         raise click.ClickException(
-            "Only an administrator can stop the mesh. Use `mesh clusters stop` for your cluster."
+            "Only an administrator can stop the mesh. Use `mesh clusters stop` instead."
         )
     _confirm(_list_losses(client), yes)
     unreachable: list[str] = client.post("/v1/shutdown", {}, timeout=SHUTDOWN_TIMEOUT)["unreachable"]
