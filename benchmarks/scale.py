@@ -23,7 +23,7 @@ import psutil
 
 from benchmarks._simulated_driver import make_node_info
 from benchmarks.result import Direction, Result
-from computemesh.driver.allocation.service import RECONNECT_GRACE_PERIOD
+from computemesh.driver.allocation.service import get_grace_period
 from computemesh.environments.capture import capture_environment, upload_wheels
 from computemesh.models.batch import ExecutorKind, JobRequest, JobSpec, TaskSpec
 from computemesh.models.clusters import ClusterPhase, ClusterRequest
@@ -156,7 +156,7 @@ def measure(mesh: MeshHarness, directory: Path, count: int, seconds: float) -> M
     failover_cpu = read_cpu(processes[successor]) - before[successor]
     reconnection = max(times.values()) - killed if len(times) == count else inf
     time.sleep(seconds)  # A node whose heartbeats stop is declared dead after this time.
-    grace_end = list_events(mesh, "driver-started", killed)[0]["time"] + RECONNECT_GRACE_PERIOD
+    grace_end = list_events(mesh, "driver-started", killed)[0]["time"] + get_grace_period(count)
     punctual = {node for node, connected in times.items() if connected <= grace_end}
     alive = punctual - {event["node"] for event in list_events(mesh, "node-dead", steady)}
     memory = max(memory, processes[successor].memory_info().rss)

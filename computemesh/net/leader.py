@@ -214,14 +214,15 @@ class DriverGroup:
         self._search(time.monotonic() + timeout, lambda: False, first)
         return self.leader
 
-    async def locate(self, first: str = "", accept_expired: bool = False) -> str:
+    async def locate(self, first: str = "", for_agent: bool = False) -> str:
         """Like `find_leader`, for an event loop.
 
-        With `accept_expired`, the last leader also counts if it knows no leader. It may still admit agents.
+        With `for_agent`, the last leader also counts if it knows no leader, since it may still admit agents. A new
+        leader that a follower names counts without a request to it.
         """
         done, deadline = threading.Event(), time.monotonic() + MAX_ELECTION_WAIT
         try:
-            await run_in_daemon_thread(lambda: self._search(deadline, done.is_set, first, "", accept_expired))
+            await run_in_daemon_thread(lambda: self._search(deadline, done.is_set, first, "", for_agent))
         finally:
             done.set()
         return self.leader
@@ -236,7 +237,7 @@ class DriverGroup:
         cancelled: Callable[[], bool],
         first: str = "",
         exclude: str = "",
-        accept_expired: bool = False,
+        for_agent: bool = False,
     ) -> bool:
         """Run rounds of questions. A round ends early if a follower names a leader. Return False if cancelled."""
         answers: SimpleQueue[_Answer] = SimpleQueue()
@@ -264,7 +265,10 @@ class DriverGroup:
             except Empty:
                 continue
             expired = answer.address == self.leader and isinstance(answer.error, NoLeaderError) and not answer.leader
-            if answer.error is None or (expired and accept_expired):
+            if for_agent and answer.leader not in ("", self.leader):  # This saves the new leader one handshake.
+                self._set_leader(answer.leader)
+                return True
+            if answer.error is None or (expired and for_agent):
                 self._set_leader(answer.address)
                 return True
             pending.discard(answer.address)

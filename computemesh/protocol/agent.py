@@ -193,6 +193,8 @@ class DriversUpdate(Message, frozen=True, kw_only=True, tag="drivers-update"):
     """The ``host:port`` of all drivers, including the sender."""
     lease_expired: bool = False
     """Whether the sender could not renew its leadership. Another driver may be the leader by now."""
+    spread: float = 0.0
+    """Seconds over which the agents must spread their search for the next leader."""
 
 
 class TrustUpdate(Message, frozen=True, kw_only=True, tag="trust-update"):

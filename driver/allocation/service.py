@@ -43,8 +43,7 @@ MAX_ROUND_INTERVAL, LARGE_MESH_PAUSE = 2.0, 0.25
 """Seconds that replace `ROUND_INTERVAL` and `MIN_PAUSE` with `LARGE_MESH` nodes."""
 CONFIGURE_TIMEOUT = 2.0
 """Seconds after which a new allocation must appear in heartbeats. Otherwise it is configured again."""
-RECONNECT_GRACE_PERIOD = 20.0
-"""Seconds that agents have to reconnect after a driver restart."""
+RECONNECT_GRACE_PERIOD, GRACE_PER_NODE = 20.0, 0.03  # seconds
 DEAD_NODE_TIMEOUT = 600.0
 """Seconds for which a dead node keeps its allocations. A node that only slept can then reattach its tasks."""
 BUILD_RETRY_DELAY = 300.0
@@ -108,7 +107,7 @@ class AllocationService:
     async def run(self) -> None:
         """Allocate after each change, until cancelled."""
         loop = asyncio.get_running_loop()
-        loop.call_later(RECONNECT_GRACE_PERIOD, self._awaiting_heartbeat.clear)
+        loop.call_later(get_grace_period(len(self._awaiting_heartbeat)), self._awaiting_heartbeat.clear)
         unsubscribe = self._events.subscribe(self._on_record)
         try:
             while True:
@@ -493,6 +492,11 @@ def _count_held(cluster: Cluster, node: str, offered: set[str]) -> int:
     allocation = cluster.allocations.get(node)
     # Tasks on a suspended or dead node must be able to restart elsewhere.
     return max(allocation.slots, cluster.get_status(node).occupied) if allocation and node in offered else 0
+
+
+def get_grace_period(nodes: int) -> float:
+    """Return the seconds that this many agents have to reconnect to a new leader."""
+    return max(RECONNECT_GRACE_PERIOD, nodes * GRACE_PER_NODE)
 
 
 def build_offers(

@@ -135,9 +135,7 @@ def down(yes: bool, home: Path | None) -> None:
             _stop_processes(directory, graceful=False)
             if isinstance(error, NoLeaderError | OutcomeUnknownError):
                 raise
-            click.echo(
-                "No driver responds. The schedulers here are stopped until the next `mesh up`."
-            )
+            click.echo("No driver responds. The schedulers here are stopped until the next `mesh up`.")
             return
         if listen is not None:
             _stop_processes(directory, graceful=True)
@@ -174,9 +172,7 @@ def _lock_stopped_driver(home: Path) -> Iterator[ListenConfig | None]:
 def _shut_down(client: DriverClient, yes: bool) -> list[str]:
     """Stop the mesh through its leader, and return the drivers that did not respond."""
     if client.identity.role is not Role.ADMIN:
-        raise click.ClickException(
-            "Only an administrator can stop the mesh. Use `mesh clusters stop` instead."
-        )
+        raise click.ClickException("Only an administrator can stop the mesh. Use `mesh clusters stop` instead.")
     _confirm(_list_losses(client), yes)
     unreachable: list[str] = client.post("/v1/shutdown", {}, timeout=SHUTDOWN_TIMEOUT)["unreachable"]
     return unreachable

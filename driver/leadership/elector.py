@@ -18,7 +18,7 @@ from computemesh.utils.errors import log_and_suppress
 
 logger = logging.getLogger(__name__)
 
-POLL_INTERVAL = 0.25  # seconds
+POLL_INTERVAL, RENEWAL_INTERVAL = 0.25, 0.5  # seconds
 MAX_STALL = 30.0
 """Seconds without a call to `Elector.confirm_alive`, after which the lease is released."""
 
@@ -132,4 +132,4 @@ class Elector:
             except Exception:
                 logger.exception("An election round failed")
             on_round()
-            self._stopping.wait(POLL_INTERVAL)
+            self._stopping.wait(RENEWAL_INTERVAL if self.holds_lease() else POLL_INTERVAL)

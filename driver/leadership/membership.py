@@ -27,6 +27,8 @@ HEARTBEAT_INTERVAL = 1.0
 """Seconds between a follower's heartbeats."""
 RESPONSIVE_AGE = 3 * HEARTBEAT_INTERVAL
 """Seconds after a heartbeat during which a follower gets new schedulers, and can replace the leader."""
+RECONNECTIONS_PER_SECOND = 45
+"""The rate at which agents reach a new leader. In a burst, their TLS handshakes would all time out."""
 
 
 @dataclass(frozen=True)
@@ -82,7 +84,8 @@ class DriverService:
         """Return the message that tells an agent about the drivers, or None if there can be no others."""
         if not self.shared:
             return None
-        return DriversUpdate(addresses=tuple(sorted(self.records)), lease_expired=self.lease_expired)
+        spread = len(self._events.state.nodes) / RECONNECTIONS_PER_SECOND
+        return DriversUpdate(addresses=tuple(sorted(self.records)), lease_expired=self.lease_expired, spread=spread)
 
     def set_lease_expired(self, expired: bool) -> None:
         """Tell the agents whether another driver may have become the leader."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import random
 import time
 from collections import deque
 from collections.abc import Callable, Iterable
@@ -49,6 +50,7 @@ CONNECT_TIMEOUT = 10.0
 LIVENESS_TIMEOUT = 2.0
 """Seconds that the driver has to respond after a network change."""
 LEAVE_TIMEOUT = 2.0
+MAX_SPREAD = 120.0  # seconds
 MAX_MISSED_ACKS = 5
 SMOOTHING = 0.2
 """Weight of the newest value in the moving average of round-trip times."""
@@ -79,6 +81,8 @@ class DriverWebSocket:
         """The driver of the current or last connection."""
         self._hello = hello
         self._lease_expired = False
+        self.spread = 0.0
+        """See `DriversUpdate.spread`."""
         self._successor_search: asyncio.Task[None] | None = None
         self._make_heartbeat = make_heartbeat
         self._on_message = on_message
@@ -265,7 +269,7 @@ class DriverWebSocket:
             return
         if isinstance(message, DriversUpdate):
             get_drivers(self._identity).set_addresses(message.addresses)
-            self._lease_expired = message.lease_expired
+            self._lease_expired, self.spread = message.lease_expired, min(message.spread, MAX_SPREAD)
             return
         if isinstance(message, Welcome):
             self._heartbeat_interval = message.heartbeat_interval
@@ -281,6 +285,7 @@ class DriverWebSocket:
 
     async def _follow_successor(self) -> None:
         """Disconnect if another driver becomes the leader. Until then, work continues with this one."""
+        await asyncio.sleep(random.uniform(0, self.spread))
         drivers, socket = get_drivers(self._identity), self._socket
 
         def is_cancelled() -> bool:

@@ -33,7 +33,8 @@ logger = logging.getLogger(__name__)
 INITIAL_DELAY = 0.5
 MAX_DELAY = 15.0
 FAILOVER_SPREAD = 3.0
-"""Seconds over which the nodes of a mesh with several drivers spread their attempts."""
+"""Seconds over which the nodes of a mesh with several drivers spread their attempts at least."""
+ELECTION_TIME = 3.5  # seconds
 RENEWAL_CHECK_INTERVAL = 60.0
 REDISCOVERY_DELAY = 6.0
 """Seconds without a connection before other addresses are tried. A driver restart takes less than this."""
@@ -84,7 +85,7 @@ class Reconnector:
             drivers = get_drivers(self.identity)
             try:
                 if search:
-                    await drivers.locate(first, accept_expired=True)
+                    await drivers.locate(first, for_agent=True)
                 await self._connection.run()
             except RequestRejectedError:
                 raise
@@ -108,7 +109,12 @@ class Reconnector:
             if isinstance(last_error, AuthenticationError) and not self._ever_connected:
                 raise last_error
             logger.warning("%s", last_error)
-            await self._wait(self._random.uniform(0, FAILOVER_SPREAD) if search else self._backoff.next())
+            await self._wait(self._choose_failover_delay() if search else self._backoff.next())
+
+    def _choose_failover_delay(self) -> float:
+        # The nodes of a large mesh also wait for the election, because their questions would delay it.
+        spread = self._connection.spread
+        return min(spread, ELECTION_TIME) + self._random.uniform(0, max(spread, FAILOVER_SPREAD))
 
     def update_trust(self, update: TrustUpdate) -> None:
         """Store the mesh's trust bundle, and schedule a renewal if the CA has changed."""
