@@ -47,6 +47,7 @@ SIGNATURES: dict[type, dict[str, str]] = {
         "stimulus_cancel": "self, keys, client, force, reason, msg",
         "stimulus_queue_slots_maybe_opened": "self, stimulus_id",
         "unregister_scheduler_plugin": "self, name",
+        "update_data": "self, who_has, nbytes, client",
         "valid_workers": "self, ts",
         "worker_objective": "self, ts, ws",
     },
