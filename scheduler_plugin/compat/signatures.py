@@ -8,6 +8,7 @@ import distributed
 from distributed import Scheduler
 from distributed.active_memory_manager import ActiveMemoryManagerExtension
 from distributed.shuffle import ShuffleSchedulerPlugin
+from distributed.spans import SpansSchedulerExtension
 from distributed.stealing import WorkStealing
 from packaging.version import Version
 
@@ -63,6 +64,7 @@ SIGNATURES: dict[type, dict[str, str]] = {
         "_calculate_worker_for": "self, spec",
         "_restart_shuffle": "self, id, scheduler, stimulus_id",
     },
+    SpansSchedulerExtension: {"heartbeat": "self, ws, data"},
     ActiveMemoryManagerExtension: {
         "_find_dropper": "self, ts, candidates, pending_drop",
         "_find_recipient": "self, ts, candidates, pending_repl",
