@@ -29,7 +29,7 @@ from computemesh.net.journal import GraphJournal
 from computemesh.net.reconnect import RESUBMIT, ReconnectState
 from computemesh.net.resumable import ResumableComm, SchedulerLostError
 from computemesh.protocol.dask_extensions import SET_ENV_VARS_OP
-from computemesh.protocol.failover import DESCRIBE_OP, PROBE_OP, RESTORE_OP, ROSTER_OP, ClientState, ObjectName
+from computemesh.protocol.failover import ANNOUNCE_OP, DESCRIBE_OP, PROBE_OP, RESTORE_OP, ClientState, ObjectName
 
 logger = logging.getLogger(__name__)
 
@@ -164,7 +164,11 @@ class ClientFailover:
         """Attach to the client, unless its scheduler runs a version of ComputeMesh without failover."""
         client = self._client
         client._stream_handlers.update(
-            {ROSTER_OP: self._handle_roster, PROBE_OP: self._handle_probe, RESTORE_OP: self._handle_restored}
+            {
+                ANNOUNCE_OP: self._handle_announce,
+                PROBE_OP: self._handle_probe,
+                RESTORE_OP: self._handle_restored,
+            }
         )
         client._stream_handlers["restart"] = self._handle_restart
         client.scheduler_comm = self  # Messages that Dask has buffered must not bypass the journal.
@@ -298,7 +302,7 @@ class ClientFailover:
 
     # Messages from the scheduler
 
-    def _handle_roster(self, names: Collection[ObjectName], **_: object) -> None:
+    def _handle_announce(self, names: Collection[ObjectName], **_: object) -> None:
         self._names.update(names)
 
     def _handle_probe(self, number: int, forgotten: Collection[Key], epoch: int) -> None:

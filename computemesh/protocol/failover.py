@@ -14,10 +14,10 @@ from computemesh.exceptions import SchedulerRestartedError
 
 INVENTORY_KEY = "mesh-inventory"
 """Key of the `Inventory` in a worker's registration metadata. The value is None on the first registration."""
-ROSTER_OP = "mesh-roster"
+ANNOUNCE_OP = "mesh-announce"
 """Scheduler to workers and clients: remember the ``id``, ``clients``, ``epoch``, and additional ``names``."""
 DESCRIBE_OP = "mesh_describe_failover"
-"""Client to scheduler: return the scheduler's ``id`` and ``max_restarts``, and send `ROSTER_OP` from now on."""
+"""Client to scheduler: return the scheduler's ``id`` and ``max_restarts``, and send `ANNOUNCE_OP` from now on."""
 RESTORE_OP = "mesh-restore"
 """Client to scheduler: apply a `ClientState`. The reply counts the ``remaining`` tasks, and has ``is_busy``."""
 PROBE_OP = "mesh-probe"

@@ -35,7 +35,14 @@ from computemesh.protocol.dask_extensions import (
     PROCESS_STARTED_OP,
     QUORUM_ANNOTATION,
 )
-from computemesh.protocol.failover import INVENTORY_KEY, ROSTER_OP, Inventory, ObjectName, RunningAttempt, StoredResult
+from computemesh.protocol.failover import (
+    ANNOUNCE_OP,
+    INVENTORY_KEY,
+    Inventory,
+    ObjectName,
+    RunningAttempt,
+    StoredResult,
+)
 from computemesh.runtime.output import output_topic
 
 logger = logging.getLogger(__name__)
@@ -73,7 +80,7 @@ class WorkerFailover:
         worker.batched_send = self._send  # type: ignore[method-assign, assignment]
         worker.periodic_callbacks["heartbeat"].callback = self._send_heartbeat
         worker.startup_information[INVENTORY_KEY] = lambda _worker: None
-        worker.stream_handlers[ROSTER_OP] = self._handle_roster
+        worker.stream_handlers[ANNOUNCE_OP] = self._handle_announce
         dask_compat.wrap_execute(worker, self._execute)
         dask_compat.on_free_keys(worker, self._invalidate)
 
@@ -197,7 +204,7 @@ class WorkerFailover:
         while is_connected and self._events and self._events[0][0] < start - OUTPUT_RETENTION:
             self._events.popleft()
 
-    def _handle_roster(self, id: str, clients: Collection[str], names: Collection[ObjectName], epoch: int) -> None:  # noqa: A002
+    def _handle_announce(self, id: str, clients: Collection[str], names: Collection[ObjectName], epoch: int) -> None:  # noqa: A002
         self._scheduler_id, self._clients, self._epoch = id, clients, max(epoch, self._epoch)
         self._names.update(names)
 

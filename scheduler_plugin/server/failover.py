@@ -1,6 +1,6 @@
 """Restores the clients of a previous scheduler, and prepares for the next one.
 
-The scheduler gives its workers and clients a *roster* of the connected clients and of the named objects in use. The
+The scheduler gives its workers and clients a list of the connected clients and of the named objects in use. The
 next scheduler knows which clients to wait for, and which queues, variables, events and locks have lost their state.
 """
 
@@ -22,11 +22,11 @@ from distributed.scheduler import WorkerState
 from computemesh import config
 from computemesh.exceptions import SchedulerRestartedError
 from computemesh.protocol.failover import (
+    ANNOUNCE_OP,
     DESCRIBE_OP,
     INVENTORY_KEY,
     PROBE_OP,
     RESTORE_OP,
-    ROSTER_OP,
     ClientState,
     Inventory,
     ObjectName,
@@ -40,7 +40,7 @@ logger = logging.getLogger("computemesh.scheduler_plugin")
 MAX_EVENTS = 20_000
 """Events that are kept for the clients that have not returned yet."""
 ANNOUNCEMENT_DELAY = 0.02
-"""Seconds for which the first use of a name waits, so that the roster is sent first. Dask sends a batch every 5 ms."""
+"""Seconds for which the first use of a name waits, so that it is announced first. Dask sends a batch every 5 ms."""
 PLUGIN_TIMEOUT = 10.0
 """Seconds to wait for workers to set up a restored plugin. A suspended worker does not respond."""
 _KINDS = {"queue_": "queue", "variable_": "variable", "event_": "event", "semaphore_": "lock", "multi_lock_": "lock"}
@@ -72,23 +72,29 @@ class SchedulerFailover(SchedulerPlugin):
             adapter.wrap_handlers(prefix, partial(self._use_object, kind))
         self._scheduler.add_plugin(self)
 
-    # The roster
+    # The announcement
 
     def _get_absent_clients(self) -> set[str]:
         return self._absent_clients if time.monotonic() < self._deadline else set()
 
     def _announce(self, names: Iterable[ObjectName], workers: Iterable[str], clients: Iterable[str]) -> None:
         known = [*self._clients, *self._get_absent_clients()]
-        roster = [
-            {"op": ROSTER_OP, "id": self._scheduler.id, "clients": known, "names": list(names), "epoch": self._epoch}
+        announcement = [
+            {
+                "op": ANNOUNCE_OP,
+                "id": self._scheduler.id,
+                "clients": known,
+                "names": list(names),
+                "epoch": self._epoch,
+            }
         ]
         # Dask closes a worker that receives an unknown operation, and a worker may run an older version.
         states = self._scheduler.workers
         recipients = [address for address in workers if INVENTORY_KEY in (states[address].extra or {})]
-        self._scheduler.send_all(dict.fromkeys(clients, roster), dict.fromkeys(recipients, roster))
+        self._scheduler.send_all(dict.fromkeys(clients, announcement), dict.fromkeys(recipients, announcement))
 
     def add_worker(self, scheduler: Scheduler, worker: str) -> None:
-        """Send the roster to a new worker."""
+        """Send the announcement to a new worker."""
         self._announce([*self._names, *self._lost_names], [worker], ())
 
     def remove_worker(self, scheduler: Scheduler, worker: str, **kwargs: object) -> None:
@@ -96,7 +102,7 @@ class SchedulerFailover(SchedulerPlugin):
         self._kept_plugins.pop(worker, None)
 
     def remove_client(self, scheduler: Scheduler, client: str) -> None:
-        """Remove a client from the roster."""
+        """Remove a client from the announcement."""
         if client in self._clients:
             self._clients.remove(client)
             self._announce((), scheduler.workers, ())
