@@ -115,6 +115,7 @@ def test_three_drivers(tmp_path):
         wait_for(lambda: get_pending(mesh) == {"ada", "bob"}, "the node to switch")
         run_ca(mesh.get_home("offline"), "retire", "--yes")
         mesh.start_driver()
+        mesh.wait_for_drivers("driver")
         assert mesh.list_drivers()["driver"].role == "follower"
         assert read_keys("driver") == read_keys("offline") != new_keys
 
