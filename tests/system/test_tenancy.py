@@ -20,7 +20,7 @@ from distributed.comm import CommClosedError, connect
 from distributed.protocol.serialize import ToPickle
 
 import computemesh as mesh
-from computemesh.exceptions import AuthenticationError, DriverError, RequestRejectedError
+from computemesh.exceptions import AuthenticationError, DriverError, RequestRejectedError, SchedulerRestartedError
 from computemesh.net.api_client import DriverClient, enroll
 from computemesh.node_agent.control_server import send_command
 from computemesh.security.credentials import Identity
@@ -290,7 +290,7 @@ def test_scheduler_memory_is_limited(harness, alice):
         dask_scheduler.ballast = b"x" * 600_000_000
 
     with log_in(harness, "erin") as erin:
-        with contextlib.suppress(OSError):
+        with contextlib.suppress(SchedulerRestartedError):  # The call can return before the check of the limit.
             erin.client.run_on_scheduler(allocate)
         [event] = wait_for(lambda: harness.events("scheduler-died"), "the scheduler to be killed")
         assert (event["data"]["user"], "clusters.scheduler-memory" in event["text"]) == ("erin", True)
