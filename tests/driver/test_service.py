@@ -78,7 +78,7 @@ def test_failure_rolls_back(unit, listen, systemd, message):
 
 
 def test_running_driver_is_not_replaced(unit, listen):
-    with lock_home(listen.home), pytest.raises(ConfigurationError, match="Another driver"):
+    with lock_home(listen.home), pytest.raises(ConfigurationError, match="A driver"):
         service.install_service(listen, Systemd())
     assert not unit.exists()
 

@@ -38,7 +38,7 @@ def test_invalid_moves(home, tmp_path):
         move_mesh(home, "postgresql://host/mesh")
     with pytest.raises(ConfigurationError, match="must start with postgresql://"):
         move_mesh(home, "typo", str(tmp_path / "files"))
-    with lock_home(home), pytest.raises(ConfigurationError, match="Another driver"):
+    with lock_home(home), pytest.raises(ConfigurationError, match="A driver"):
         move_mesh(home, "sqlite", str(tmp_path / "files"))
 
 
