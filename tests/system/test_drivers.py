@@ -6,6 +6,7 @@ import http.client
 import json
 import signal
 import ssl
+import subprocess
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
@@ -18,8 +19,11 @@ from computemesh.exceptions import DriverUnreachableError, RequestRejectedError
 from computemesh.net.api_client import DriverClient
 from computemesh.security.credentials import load_identity
 from computemesh.testing import MeshHarness, run_cli, wait_for
+from computemesh.testing.environments import base_python, capture_subset, install_environment
 from computemesh.testing.processes import is_alive
 from computemesh.testing.services import EtcdServer, PostgresServer
+from tests.system.conftest import new_cluster
+from tests.system.kernels import start_kernel
 
 pytestmark = pytest.mark.ha
 
@@ -200,6 +204,53 @@ def test_scheduler_moves(mesh, fault):
         run(harness, "drivers", "remove", harness.get_address(host), driver=harness.find_leader())
         assert host not in harness.list_drivers()
     assert client.submit(abs, -1).result(60) == 1
+
+
+ANALYSIS = """
+import pathlib, time
+import pandas
+
+def total(month, shared):
+    with open(f"{shared}/starts", "a") as file:
+        file.write(str(month))
+    while month == 2 and not pathlib.Path(shared, "release").exists():
+        time.sleep(0.05)
+    sales = pandas.read_csv("sales.csv")
+    return sales[sales.month == month].amount.sum()
+"""
+
+
+@pytest.mark.timeout(600)
+def test_named_job_survives_its_driver(tmp_path):
+    (project := tmp_path / "project").mkdir()
+    (project / "analysis.py").write_text(ANALYSIS)
+    (project / "sales.csv").write_text("month,amount\n1,10\n2,20\n3,30\n1,1\n2,2\n3,3\n")
+    driver_python = install_environment(capture_subset("computemesh", "psycopg", "psycopg-binary"), tmp_path / "venv")
+    python = install_environment(capture_subset("computemesh", "ipykernel", "pandas"), tmp_path / "user-venv")
+    with PostgresServer() as database, new_cluster(tmp_path) as harness:
+        harness.environment |= {"PYTHONPATH": "", "PYTHONSAFEPATH": "1"}
+        harness.interpreter = str(driver_python)
+        harness.start_driver("--state", database.url, "--storage", str(tmp_path / "storage"))
+        harness.add_drivers(*DRIVERS[1:])
+        harness.interpreter = str(base_python())
+        harness.node_options = ("--dedicated", "--threads", "1", "--memory", "3GB")
+        harness.start_nodes("desk")
+        harness.login("alice")
+        assert subprocess.run([harness.interpreter, "-c", "import pandas"], capture_output=True, check=False).returncode
+        home, starts = harness.get_home("alice"), harness.shared / "starts"
+        with start_kernel(project, home, python) as kernel:
+            kernel.run("import analysis, computemesh as mesh")
+            kernel.run(f"mesh.map(analysis.total, [1, 2, 3], shared={str(harness.shared)!r}, job='sales');")
+        wait_for(lambda: starts.exists() and "2" in starts.read_text(), "the second task", timeout=240)
+
+        harness.kill(next(name for name, row in harness.list_drivers().items() if row.schedulers))
+        wait_for(lambda: harness.events("scheduler-moved"), "the scheduler to move", timeout=120)
+        (harness.shared / "release").touch()
+        wait_for(lambda: "3" in starts.read_text(), "the job to continue without a client", timeout=240)
+        with start_kernel(project, home, python) as kernel:
+            kernel.run("import computemesh as mesh")
+            assert kernel.value("[int(total) for total in mesh.job('sales').result()]") == [11, 22, 33]
+        assert sorted(starts.read_text()) == ["1", "2", "3"]
 
 
 def test_work_continues_without_database(mesh):
