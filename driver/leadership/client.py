@@ -34,16 +34,14 @@ from computemesh.environments.builder import EnvironmentBuildError
 from computemesh.exceptions import ComputeMeshError
 from computemesh.models.environment import EnvironmentSpec
 from computemesh.net.address import parse_address
+from computemesh.net.streams import Stream, splice
 from computemesh.protocol.codec import decode_known, encode
 from computemesh.utils.errors import log_and_suppress
 
 CONNECT_TIMEOUT = 3.0  # seconds
 EXIT_REPORT_TIME = 1.0
 """Seconds to wait for the exit of a scheduler after its link has failed. The exit may be the cause."""
-TUNNEL_CHUNK_SIZE = 2**18
 CALL_ERRORS = OSError, EOFError, asyncio.LimitOverrunError, ComputeMeshError
-
-Stream = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
 @dataclass(frozen=True)
@@ -199,23 +197,6 @@ class RemoteHost:
                     await splice((reader, writer), remote)
                 return remote[0].exception() is None
         return False
-
-
-async def splice(first: Stream, second: Stream) -> None:
-    """Copy data in both directions until one of the streams ends."""
-
-    async def copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        with contextlib.suppress(OSError):
-            while data := await reader.read(TUNNEL_CHUNK_SIZE):
-                writer.write(data)
-                await writer.drain()
-
-    copies = [asyncio.create_task(copy(first[0], second[1])), asyncio.create_task(copy(second[0], first[1]))]
-    try:
-        await asyncio.wait(copies, return_when=asyncio.FIRST_COMPLETED)
-    finally:
-        for task in copies:
-            task.cancel()
 
 
 def _unreachable_error(router: str, cause: object) -> HostUnreachableError:

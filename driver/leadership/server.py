@@ -14,7 +14,7 @@ from tornado.netutil import bind_unix_socket
 
 from computemesh.driver.clusters.host import LocalHost, SchedulerStartError
 from computemesh.driver.clusters.router import get_connections_socket
-from computemesh.driver.leadership.client import CALL_ERRORS, Stream, splice
+from computemesh.driver.leadership.client import CALL_ERRORS
 from computemesh.driver.leadership.credentials import PeerCredentials
 from computemesh.driver.leadership.protocol import (
     KEEPALIVE_INTERVAL,
@@ -41,6 +41,7 @@ from computemesh.environments.builder import EnvironmentBuildError
 from computemesh.exceptions import ComputeMeshError
 from computemesh.net.address import get_address_group
 from computemesh.net.routed_connections import accept_routed_connections
+from computemesh.net.streams import Stream, splice
 from computemesh.protocol.base import Message
 from computemesh.protocol.codec import decode, encode
 

@@ -10,7 +10,7 @@ import asyncio
 import socket
 from collections import Counter
 from collections.abc import Callable, Sequence
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack, closing, suppress
 from functools import partial
 
 import psutil
@@ -18,11 +18,12 @@ import psutil
 from computemesh.exceptions import ComputeMeshError
 from computemesh.models.inference import Answer, ModelRequest
 from computemesh.models.plans import MemberTask
+from computemesh.net.streams import CHUNK_SIZE, splice
 from computemesh.node_agent.batch.executors import TaskFailedError
 from computemesh.node_agent.batch.job import NodeServices
 from computemesh.node_agent.inference import llama
 from computemesh.node_agent.inference.http import EngineClient, EngineError
-from computemesh.node_agent.inference.peers import CHUNK_SIZE, PeerNetwork, RefusedError, Stream, forward
+from computemesh.node_agent.inference.peers import PeerNetwork, RefusedError, Stream
 from computemesh.node_agent.inference.process import (
     LOOPBACK,
     EngineProcess,
@@ -125,7 +126,8 @@ class GroupMember:
         async def tunnel(stream: Stream) -> None:
             connection = await run_in_daemon_thread(partial(process.connect, llama.RPC_PORT))
             local = Stream(*await asyncio.open_connection(sock=connection, limit=CHUNK_SIZE))
-            await forward(stream, local, self._services.transfers.reserve_bandwidth)
+            with closing(local.writer):
+                await splice(stream, local, self._services.transfers.reserve_bandwidth)
 
         handlers = {(head, f"watch {self.task.plan}"): watch, (head, f"rpc {self.task.plan}"): tunnel}
         self._peers.handlers |= handlers
@@ -186,7 +188,7 @@ class GroupMember:
         try:
             writer.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             async with self._peers.connect(node, address, f"rpc {self.task.plan}") as remote:
-                await forward(Stream(reader, writer), remote, self._services.transfers.reserve_bandwidth)
+                await splice((reader, writer), remote, self._services.transfers.reserve_bandwidth)
         except OSError as error:
             self._end(f"Cannot connect to {node}: {str(error) or 'timeout'}.")
         finally:

@@ -14,11 +14,12 @@ import time
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass
+from typing import NamedTuple
 
 from computemesh.exceptions import ComputeMeshError
 from computemesh.net.address import format_address, get_address_group, parse_address
 from computemesh.net.leader import get_drivers
+from computemesh.net.streams import CHUNK_SIZE
 from computemesh.protocol.inference import PROBE_TIMEOUT
 from computemesh.security.allowlist import Allowlist, AllowlistUpdate
 from computemesh.security.certificates import Peer, Role, parse_peer
@@ -29,7 +30,6 @@ logger = logging.getLogger(__name__)
 HANDSHAKE_TIMEOUT = 10.0
 MAX_HANDSHAKES, MAX_PEER_CONNECTIONS = 64, 64
 """The unauthenticated connections of all clients, and the connections of one node. Each takes 256 kB."""
-CHUNK_SIZE = 1 << 18
 PING, PINGS, ACCEPT = "ping", 5, b"+"
 
 
@@ -37,8 +37,7 @@ class RefusedError(ConnectionError):
     """An authenticated agent has refused the purpose of a connection."""
 
 
-@dataclass(frozen=True, slots=True)
-class Stream:
+class Stream(NamedTuple):
     """Both directions of a connection."""
 
     reader: asyncio.StreamReader
@@ -195,27 +194,6 @@ class PeerNetwork:
     def _release(self, stream: Stream) -> None:
         self._open.pop(stream, None)
         stream.writer.close()
-
-
-async def forward(first: Stream, second: Stream, reserve_bandwidth: Callable[[int], float]) -> None:
-    """Copy data in both directions until one side closes. `reserve_bandwidth` returns the delay for a size in bytes."""
-
-    async def copy(source: Stream, destination: Stream) -> None:
-        with suppress(OSError):
-            while data := await source.reader.read(CHUNK_SIZE):
-                destination.writer.write(data)
-                await destination.writer.drain()
-                if delay := reserve_bandwidth(len(data)):
-                    await asyncio.sleep(delay)
-
-    copies = [asyncio.create_task(copy(first, second)), asyncio.create_task(copy(second, first))]
-    try:
-        await asyncio.wait(copies, return_when=asyncio.FIRST_COMPLETED)
-    finally:
-        for task in copies:
-            task.cancel()
-        first.writer.close()
-        second.writer.close()
 
 
 async def _ping(stream: Stream) -> float:
