@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import re
 import zipfile
 import zlib
 from collections.abc import Generator, Iterable, Iterator
@@ -15,14 +14,13 @@ from typing import Annotated
 import msgspec
 import sqlalchemy as sa
 
+from computemesh.driver.auth.key_files import KEY_NAME
 from computemesh.driver.state import schema
 from computemesh.driver.state.storage import CHUNK_SIZE, get_digest
 from computemesh.exceptions import ConfigurationError
 
 FORMAT = 1
 MANIFEST = "manifest.json"
-KEY_NAME = re.compile(r"authority[\w.-]{0,50}|secret\.key", re.ASCII)
-"""The files in the driver's directory that a backup contains."""
 MAX_SMALL_SIZE = 2**26
 """Bytes of the manifest or of a key."""
 MAX_LINE_SIZE = 2**30

@@ -17,7 +17,8 @@ import msgspec
 import sqlalchemy as sa
 
 from computemesh._version import __version__
-from computemesh.driver.backup.archive import FORMAT, KEY_NAME, MANIFEST, Manifest, write_entry
+from computemesh.driver.auth.key_files import read_keys
+from computemesh.driver.backup.archive import FORMAT, MANIFEST, Manifest, write_entry
 from computemesh.driver.backup.dump import dump_table, list_tables
 from computemesh.driver.backup.stores import Progress, ignore_progress, list_files, load_settings
 from computemesh.driver.state import schema
@@ -115,7 +116,7 @@ def _list_current_files(store: StateStore) -> dict[str, int]:
 
 
 def _read_keys(directory: Path) -> dict[str, bytes]:
-    keys = {file.name: file.read_bytes() for file in directory.iterdir() if KEY_NAME.fullmatch(file.name)}
+    keys = read_keys(directory)
     if missing := {"authority.key", "authority.crt"} - keys.keys():
         raise ConfigurationError(f"{directory} lacks {min(missing)}, so a backup could not be restored.")
     return keys

@@ -59,7 +59,8 @@ def add(file: Path, home: Path | None) -> None:
     it to the new machine over a secure channel, run `mesh up --bundle FILE` there, and delete both copies.
     """
     from computemesh.driver.app import load_listen_config
-    from computemesh.driver.leadership.bundle import Bundle, read_keys, write_bundle
+    from computemesh.driver.auth.key_files import read_keys
+    from computemesh.driver.leadership.bundle import Bundle, write_bundle
     from computemesh.sandbox.scheduler import check_hidden
 
     directory = home_directory(home)

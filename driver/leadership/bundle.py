@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-import re
 from dataclasses import dataclass, field
 from pathlib import Path
 
 import msgspec
 
+from computemesh.driver.auth.key_files import KEY_NAME, read_keys
 from computemesh.driver.auth.secret import SECRET_FILE
 from computemesh.exceptions import ConfigurationError
 from computemesh.security.credentials import write_private
 
-_KEY_FILE = re.compile(rf"authority[\w.-]*|{re.escape(SECRET_FILE)}")
 _REQUIRED_FILES = frozenset({"authority.key", "authority.crt", SECRET_FILE})
 
 
@@ -24,11 +23,6 @@ class Bundle:
     state: str = field(repr=False)
     election: str = field(repr=False)
     storage: str = field(repr=False)
-
-
-def read_keys(directory: Path) -> dict[str, bytes]:
-    """Return the key files in a driver's directory, by name."""
-    return {path.name: path.read_bytes() for path in sorted(directory.glob("*")) if _KEY_FILE.fullmatch(path.name)}
 
 
 def write_bundle(file: Path, bundle: Bundle) -> None:
@@ -50,7 +44,7 @@ def read_bundle(file: Path) -> Bundle:
         raise ConfigurationError(f"Cannot read the bundle {file}: {error.strerror}. {advice}") from None
     except msgspec.DecodeError:
         bundle = None
-    if bundle is None or not bundle.files.keys() >= _REQUIRED_FILES or not all(map(_KEY_FILE.fullmatch, bundle.files)):
+    if bundle is None or not bundle.files.keys() >= _REQUIRED_FILES or not all(map(KEY_NAME.fullmatch, bundle.files)):
         raise ConfigurationError(f"{file} is not a valid bundle. {advice}")
     return bundle
 

@@ -2,7 +2,8 @@ from dataclasses import replace
 
 import pytest
 
-from computemesh.driver.leadership.bundle import Bundle, install_keys, read_bundle, read_keys, write_bundle
+from computemesh.driver.auth.key_files import read_keys
+from computemesh.driver.leadership.bundle import Bundle, install_keys, read_bundle, write_bundle
 from computemesh.exceptions import ConfigurationError
 
 BUNDLE = Bundle({"authority.key": b"key", "authority.crt": b"crt", "secret.key": b"secret"}, "postgresql://", "", "/s")
