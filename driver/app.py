@@ -24,7 +24,7 @@ from tornado.netutil import bind_sockets
 from computemesh import config
 from computemesh._version import __version__
 from computemesh.driver.api.server import ApiServer
-from computemesh.driver.auth.ca import ensure_identity, open_authority
+from computemesh.driver.auth.ca import open_authority
 from computemesh.driver.auth.lockout import LockoutPolicy
 from computemesh.driver.auth.rotation import AuthorityFollower
 from computemesh.driver.auth.secret import open_secret
@@ -344,8 +344,7 @@ def _issue_identities(listen: ListenConfig, address: str, replace_admin: bool = 
     now = datetime.datetime.now(datetime.UTC)
     authority = open_authority(listen.home / "driver", now)
     for own in _list_identities(listen, address):
-        valid = frozenset[str]() if replace_admin and own.role is Role.ADMIN else None
-        ensure_identity(authority, own.directory, own.role, own.role.value, own.driver_address, own.hosts, now, valid)
+        own.renew(authority, now, frozenset() if replace_admin and own.role is Role.ADMIN else None)
 
 
 def _renew_identities(listen: ListenConfig, address: str, replace_admin: bool) -> Identity:

@@ -46,6 +46,13 @@ class LocalIdentity:
     driver_address: str
     hosts: Sequence[str]
 
+    def renew(
+        self, authority: CertificateAuthority, now: datetime.datetime, valid: frozenset[str] | None
+    ) -> SignedCertificate | None:
+        """Issue a certificate if `ensure_identity` finds it necessary, and return it."""
+        role, address = self.role, self.driver_address
+        return ensure_identity(authority, self.directory, role, role.value, address, self.hosts, now, valid)[1]
+
 
 @dataclass(frozen=True)
 class AuthConfig:
@@ -160,10 +167,7 @@ class AuthService:
             role, name = local.role, local.role.value
             file = Identity(local.directory, role, name, local.driver_address).certificate
             previous = certificate_digest(file.read_bytes()) if file.exists() else ""
-            _, signed = ensure_identity(
-                self.settings.authority, local.directory, role, name, local.driver_address, local.hosts, now, valid
-            )
-            if signed is not None:
+            if (signed := local.renew(self.settings.authority, now, valid)) is not None:
                 self._record_certificate(signed, role, name, "on the driver's machine", previous, tracked=False)
                 renewed.append(role)
         return renewed
