@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import asdict, dataclass, field, replace
 from functools import partial
 from pathlib import Path
+from typing import Literal
 
 from tornado.netutil import bind_sockets
 
@@ -225,7 +226,8 @@ async def serve(
         if (elector := _create_elector(listen, local.record, is_new)) is not None:
             stack.push_async_callback(asyncio.to_thread, elector.close)
         if listen.storage:
-            _check_storage(listen, is_new)
+            with _tolerate_outage(listen, "storage", is_new):
+                open_storage(directory, listen.storage, open_secret(directory).identifier, create=is_new)
         issue_identities = partial(_issue_identities, listen, local.record.address)
         callbacks = ProcessCallbacks(
             lambda own, term: create_driver(listen, datetime.datetime.now(datetime.UTC), own, term),
@@ -309,25 +311,22 @@ def _create_elector(listen: ListenConfig, record: DriverRecord, is_new: bool) ->
         return None
     store, candidate, lease = StateStore(listen.state), name_candidate(record), config.get_seconds("driver.lease")
     election = open_election(listen.election, store, candidate, lease)
-    try:
+    with _tolerate_outage(listen, "state", is_new):
         check_home(listen.home, store)
         election.observe()  # This checks the credentials.
-    except StoreUnavailableError as error:
-        # A known driver must start during an outage, because it may have schedulers to adopt.
-        if is_new or (saved := load_listen_config(listen.home)) is None or saved.state != listen.state:
-            raise
-        logger.warning("%s", error)
     return Elector(election, store, candidate, lease)
 
 
-def _check_storage(listen: ListenConfig, is_new: bool) -> None:
-    directory = listen.home / "driver"
+@contextlib.contextmanager
+def _tolerate_outage(listen: ListenConfig, setting: Literal["state", "storage"], is_new: bool) -> Iterator[None]:
+    """Only log the outage of a store that this driver has used before, because it may have schedulers to adopt."""
     try:
-        open_storage(directory, listen.storage, open_secret(directory).identifier, create=is_new)
+        yield
     except StoreUnavailableError as error:
-        if is_new or (saved := load_listen_config(listen.home)) is None or saved.storage != listen.storage:
+        saved = None if is_new else load_listen_config(listen.home)
+        if saved is None or getattr(saved, setting) != getattr(listen, setting):
             raise
-        logger.warning("%s", error)  # Running clusters need no files.
+        logger.warning("%s", error)
 
 
 def _list_identities(listen: ListenConfig, address: str) -> tuple[LocalIdentity, LocalIdentity]:
