@@ -1,8 +1,11 @@
 """Runs the tests of stored state on SQLite and on PostgreSQL."""
 
 import itertools
+from contextlib import ExitStack, closing
 
 import pytest
+
+from computemesh.driver.state.store import StateStore
 
 
 @pytest.fixture(params=["sqlite", pytest.param("postgresql", marks=pytest.mark.ha)])
@@ -18,3 +21,16 @@ def create_location(request, tmp_path):
 def location(create_location):
     """The argument of `StateStore` for an empty database."""
     return create_location()
+
+
+@pytest.fixture
+def start_term(tmp_path):
+    """Return a function that starts a term in one SQLite database, and returns the store of its leader."""
+    with ExitStack() as stack:
+
+        def start_term():
+            store = stack.enter_context(closing(StateStore(tmp_path / "state.sqlite")))
+            store.start_term()
+            return store
+
+        yield start_term

@@ -10,7 +10,7 @@ import uuid
 from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import CancelledError, ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 
 import dask
 import dask.dataframe as dd
@@ -71,6 +71,19 @@ def kill(*processes: psutil.Process) -> None:
         with suppress(psutil.NoSuchProcess):
             member.kill()
     wait_for(lambda: not any(map(is_alive, tree)), "the processes to exit")
+
+
+@contextmanager
+def suspend_worker(mesh: MeshHarness, node: str) -> Iterator[None]:
+    worker = mesh.worker_process(node)
+    processes = [worker, *worker.children(recursive=True)]
+    for process in processes:
+        process.suspend()
+    try:
+        yield
+    finally:
+        for process in processes:
+            process.resume()
 
 
 def wait_for_restore(client: Client) -> None:
@@ -227,17 +240,10 @@ def test_late_worker_is_adopted(shared_cluster, client):
     finished = client.submit(steps.run, "finished", workers=["desk"])
     running = client.submit(steps.run, "running", finished, block=True, workers=["desk"])
     steps.wait_for("running")
-    worker = psutil.Process(shared_cluster.worker_process("desk").pid)
-    processes = [worker, *worker.children(recursive=True)]
-    for process in processes:
-        process.suspend()
-    try:
+    with suspend_worker(shared_cluster, "desk"):
         kill(shared_cluster.scheduler_process())
         wait_for_restore(client)
         assert not finished.done()
-    finally:
-        for process in processes:
-            process.resume()
     assert finished.result(TIMEOUT) == 1
     steps.release()
     assert running.result(TIMEOUT) == 2
@@ -248,11 +254,8 @@ def test_late_worker_is_adopted(shared_cluster, client):
 def test_late_worker_has_outdated_result(shared_cluster, client):
     value = client.submit(abs, -1, key="value", workers=["desk"])
     assert value.result(TIMEOUT) == 1
-    worker, journal = psutil.Process(shared_cluster.worker_process("desk").pid), client.scheduler_comm.journal
-    processes = [worker, *worker.children(recursive=True)]
-    for process in processes:
-        process.suspend()
-    try:
+    journal = client.scheduler_comm.journal
+    with suspend_worker(shared_cluster, "desk"):
         kill(shared_cluster.scheduler_process())
         wait_for_restore(client)
         del value
@@ -260,9 +263,6 @@ def test_late_worker_has_outdated_result(shared_cluster, client):
         value = client.submit(abs, -2, key="value", workers=["desk"])
         wait_for(lambda: len(journal) and journal.is_confirmed, "the second graph to arrive")
         kill(shared_cluster.scheduler_process())
-    finally:
-        for process in processes:
-            process.resume()
     assert value.result(TIMEOUT) == 2
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-from contextlib import ExitStack, closing
 
 import dask
 import msgspec
@@ -12,7 +11,6 @@ import pytest
 
 from computemesh.driver.clusters.storage import ClusterStorage
 from computemesh.driver.state.storage import Storage
-from computemesh.driver.state.store import StateStore
 from computemesh.exceptions import RequestRejectedError
 from computemesh.protocol import cluster_storage as messages
 from computemesh.protocol.cluster_storage import BLOCK_SIZE, StorageRequest, StoredEntry
@@ -25,15 +23,8 @@ def clusters():
 
 
 @pytest.fixture
-def elect(tmp_path, clusters):
-    with ExitStack() as stack:
-
-        def elect():
-            store = stack.enter_context(closing(StateStore(tmp_path / "state.sqlite")))
-            store.start_term()
-            return ClusterStorage(Storage(tmp_path), store, clusters)
-
-        yield elect
+def elect(tmp_path, clusters, start_term):
+    return lambda: ClusterStorage(Storage(tmp_path), start_term(), clusters)
 
 
 def connect(storage, cluster="ada-1"):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import stat
 import threading
-from contextlib import ExitStack, closing
+from contextlib import closing
 
 import dask
 import fsspec
@@ -36,16 +36,9 @@ def storage(request, tmp_path):
 
 
 @pytest.fixture
-def elect(storage, tmp_path):
+def elect(storage, start_term):
     """Start a term, and return the file store of its leader."""
-    with ExitStack() as stack:
-
-        def elect():
-            store = stack.enter_context(closing(StateStore(tmp_path / "state.sqlite")))
-            store.start_term()
-            return WheelStore(storage, store)
-
-        yield elect
+    return lambda: WheelStore(storage, start_term())
 
 
 async def test_other_drivers_have_the_files(storage, elect, tmp_path):
