@@ -22,7 +22,9 @@ from distributed import (
     Client,
     Event,
     Lock,
+    MultiLock,
     Queue,
+    Semaphore,
     Variable,
     WorkerPlugin,
     as_completed,
@@ -203,12 +205,16 @@ def test_only_actors_keep_their_state(shared_cluster, client):
     variable.set(1)
     event.set()
     lock.acquire()
+    semaphore, multi_lock = Semaphore(name="s"), MultiLock(["m", "n"])
+    semaphore.acquire()
+    multi_lock.acquire()
     with ThreadPoolExecutor() as pool:
         waiting = pool.submit(queue.get)
         kill(shared_cluster.scheduler_process())
         with pytest.raises(SchedulerRestartedError, match="queue 'q'"):
             waiting.result(TIMEOUT)
-    for use in (variable.get, event.is_set, Lock("l").acquire, client.submit(lambda: Lock("l").acquire()).result):
+    acquires = Lock("l").acquire, semaphore.acquire, MultiLock(["m"]).acquire
+    for use in (variable.get, event.is_set, *acquires, client.submit(lambda: Lock("l").acquire()).result):
         with pytest.raises(SchedulerRestartedError, match="was restarted"):
             use()
     with Lock("another"):
