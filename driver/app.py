@@ -62,10 +62,13 @@ from computemesh.sandbox.users import SandboxUsers
 from computemesh.security.certificates import Role
 from computemesh.security.credentials import Identity, load_identity, save_identity_metadata, write_private
 from computemesh.utils.concurrency import LockHeldError, file_lock
+from computemesh.utils.directories import remove_tree
 
 logger = logging.getLogger(__name__)
 
 LISTEN_CONFIG_FILE = Path("driver", "listen.json")
+RESTORE_PREFIX = ".restore-"
+"""Names the temporary directories of ``mesh restore`` in the home directory. Sandboxes omit its hidden entries."""
 BACKLOG = 4096
 """Connections that can wait to be accepted. After a failover, all agents connect within seconds."""
 WILDCARD_HOSTS = ("", "0.0.0.0", "::")  # noqa: S104 - only compared
@@ -150,6 +153,13 @@ def lock_home(home: Path) -> Iterator[None]:
         ) from None
 
 
+def remove_abandoned_restores(home: Path) -> None:
+    """Delete the copies of the mesh's keys that a killed ``mesh restore`` has left. A running one holds a lock."""
+    for staging in home.glob(f"{RESTORE_PREFIX}*"):
+        with contextlib.suppress(LockHeldError), file_lock(staging / "lock"):
+            remove_tree(staging)
+
+
 def create_local_driver(listen: ListenConfig) -> LocalDriver:
     """Create the parts of a driver that do not depend on its role."""
     directory, host = listen.home / "driver", listen.name or _detect_address(listen.host)
@@ -212,6 +222,7 @@ async def serve(
     directory, networks = listen.home / "driver", parse_networks(config.get_list("driver.allowed-networks"))
     async with contextlib.AsyncExitStack() as stack:
         stack.enter_context(lock_home(listen.home))
+        remove_abandoned_restores(listen.home)
         await stop_router(directory / ROUTER_FILE)
         scheduler_sockets = _bind(listen.host, listen.scheduler_port, "scheduler", "--scheduler-port")
         for sock in scheduler_sockets:

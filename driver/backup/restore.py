@@ -14,7 +14,13 @@ from pathlib import Path
 
 import sqlalchemy as sa
 
-from computemesh.driver.app import ListenConfig, lock_home, save_listen_config
+from computemesh.driver.app import (
+    RESTORE_PREFIX,
+    ListenConfig,
+    lock_home,
+    remove_abandoned_restores,
+    save_listen_config,
+)
 from computemesh.driver.auth.ca import open_authority
 from computemesh.driver.auth.rotation import load_newer_ring
 from computemesh.driver.auth.secret import open_secret
@@ -38,6 +44,7 @@ from computemesh.driver.state.storage import OBJECT_NAME, sync_directory
 from computemesh.driver.state.store import StateStore, get_cause
 from computemesh.exceptions import AuthenticationError, ConfigurationError
 from computemesh.security.credentials import write_private
+from computemesh.utils.concurrency import file_lock
 from computemesh.utils.formatting import format_count, format_size
 
 _LOCK_FILES = {"lock", "lock.pid"}
@@ -151,8 +158,12 @@ def _check_home(home: Path) -> None:
 def _create_staging(home: Path) -> Iterator[Path]:
     existed = home.exists()
     home.mkdir(mode=0o700, parents=True, exist_ok=True)
+    remove_abandoned_restores(home)
     try:
-        with tempfile.TemporaryDirectory(prefix="restore-", dir=home) as directory:
+        with (
+            tempfile.TemporaryDirectory(prefix=RESTORE_PREFIX, dir=home) as directory,
+            file_lock(Path(directory, "lock")),
+        ):
             yield Path(directory)
     finally:
         if not existed:

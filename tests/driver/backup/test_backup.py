@@ -6,6 +6,7 @@ import asyncio
 import datetime
 import hashlib
 import json
+import shutil
 import sqlite3
 import stat
 import zipfile
@@ -15,7 +16,7 @@ import pytest
 import sqlalchemy as sa
 from click.testing import CliRunner
 
-from computemesh.driver.app import load_listen_config
+from computemesh.driver.app import load_listen_config, remove_abandoned_restores
 from computemesh.driver.auth.ca import open_authority
 from computemesh.driver.auth.rotation import PURPOSE
 from computemesh.driver.auth.secret import open_secret
@@ -30,6 +31,7 @@ from computemesh.driver.state.model import ClusterState
 from computemesh.driver.state.recovery import JOURNAL_FILE
 from computemesh.driver.state.storage import Storage
 from computemesh.exceptions import ConfigurationError
+from computemesh.sandbox.paths import exclude, private_paths
 from tests.driver.backup.conftest import WHEELS, make_row, open_mesh, read_mesh
 
 
@@ -222,6 +224,21 @@ def test_occupied_targets_are_refused(backup, home, tmp_path):
 def test_declined_restore_changes_nothing(backup, tmp_path):
     assert "Aborted" in run("restore", backup, "--home", tmp_path / "new", answer="n\n").output
     assert not list(tmp_path.iterdir())
+
+
+def test_keys_of_a_killed_restore_are_hidden_and_removed(backup, tmp_path):
+    first, killed = tmp_path / "first", tmp_path / "killed"
+
+    def copy_home(plan):
+        remove_abandoned_restores(first)  # A running restore is not affected.
+        shutil.copytree(first, killed)
+
+    restore_backup(backup, first, copy_home)
+    [key] = killed.rglob("authority.key")
+    exposed, _ = exclude([killed], private_paths(killed))
+    assert not any(map(key.is_relative_to, exposed))
+    restore(backup, killed)
+    assert list(killed.rglob("authority.key")) == [killed / "driver" / "authority.key"]
 
 
 def test_backup_of_a_driver_that_missed_a_rotation(home, tmp_path):
