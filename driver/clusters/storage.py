@@ -30,6 +30,8 @@ logger = logging.getLogger(__name__)
 
 MIN_WRITE_INTERVAL = 0.02
 """Seconds between one cluster's changes of entries. Each uses up to 4 ms of the event loop, and a transaction."""
+CHANGES_PER_SECOND = 1000
+"""Limit for one cluster's changed entries. A large transaction makes the driver's other writes wait."""
 MAX_REFERENCES = 100_000
 """Limit for the total length of the lists of blocks in one cluster's entries."""
 PAGE_SIZE = 10_000
@@ -62,8 +64,8 @@ class _ClusterData:
     new_blocks: set[str] = field(default_factory=set)
     """The blocks that no entry refers to yet."""
     pending: int = 0
-    written_at: float = -math.inf
-    """The monotonic time of the last `WriteEntries`."""
+    writable_at: float = -math.inf
+    """The monotonic time at which the next `WriteEntries` may start."""
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     """Keeps the requests in order."""
 
@@ -165,8 +167,9 @@ class ClusterStorage:
             case messages.ListEntries():
                 return StorageResponse(entries=_get_page(data.entries, operation.after or ""))
             case messages.WriteEntries():
-                await asyncio.sleep(data.written_at + MIN_WRITE_INTERVAL - time.monotonic())
-                data.written_at = time.monotonic()
+                await asyncio.sleep(data.writable_at - time.monotonic())
+                changes = len(operation.entries) + len(operation.deleted)
+                data.writable_at = time.monotonic() + max(MIN_WRITE_INTERVAL, changes / CHANGES_PER_SECOND)
                 try:
                     await self._write_entries(cluster, data, operation)
                 finally:

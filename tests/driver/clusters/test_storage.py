@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 
 import dask
@@ -106,13 +107,26 @@ async def test_limit_spans_clusters(elect):
     assert len(await client.read(entry.blocks)) == BLOCK_SIZE
 
 
-async def test_count_is_limited(elect):
+async def test_count_is_limited(elect, monkeypatch):
+    monkeypatch.setattr("computemesh.driver.clusters.storage.CHANGES_PER_SECOND", math.inf)
     client = connect(elect())
     entries = {f"job-{index}": StoredEntry() for index in range(messages.MAX_ENTRIES)}
     await client.write(entries, {})
     with pytest.raises(RequestRejectedError, match="too many"):
         await client.write({"a": StoredEntry(), "b": StoredEntry()}, {"job-0": ""})
     assert await client.list_entries() == entries
+
+
+async def test_large_write_delays_only_its_cluster(elect, monkeypatch):
+    monkeypatch.setattr("computemesh.driver.clusters.storage.CHANGES_PER_SECOND", 0.01)
+    storage = elect()
+    client, other = connect(storage), connect(storage, "bob-1")
+    await client.write({"a": StoredEntry()}, {})
+    delayed = asyncio.create_task(client.write({}, {}))
+    for _ in range(5):
+        await other.write({}, {})
+    assert not delayed.done()
+    delayed.cancel()
 
 
 async def test_flood_is_refused(elect):
