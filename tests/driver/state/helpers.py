@@ -24,9 +24,9 @@ def read_all(journal):
     return journal.newest(MAX_RECORDS, RecordFilter())
 
 
-def create_certificate(directory):
+def create_certificate(directory, subject="/CN=mesh"):
     """Create a self-signed certificate for the user ``mesh`` and for 127.0.0.1. Return its file and that of its key."""
     certificate, key = directory / "tls.crt", directory / "tls.key"
     command = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -addext subjectAltName=IP:127.0.0.1"
-    subprocess.run([*command.split(), "-subj", "/CN=mesh", "-out", certificate, "-keyout", key], check=True)
+    subprocess.run([*command.split(), "-subj", subject, "-out", certificate, "-keyout", key], check=True)
     return certificate, key

@@ -121,6 +121,25 @@ def test_etcd_with_tls_and_password_file(join, tmp_path):
                 join(f"{url}&tls=true", "b:1").campaign()
 
 
+def test_etcd_without_client_certificate_warns(join, etcd, caplog):
+    join(etcd.create_database(), "a:1").campaign()
+    assert "--client-cert-auth" in caplog.text
+
+
+def test_etcd_with_client_certificate(join, tmp_path, caplog):
+    certificate, key = create_certificate(tmp_path, "/O=mesh")  # etcd's JSON API rejects a common name.
+    options = [f"--cert-file={certificate}", f"--key-file={key}", f"--trusted-ca-file={certificate}"]
+    server = EtcdServer(options=[*options, "--client-cert-auth"])
+    with reserved_port() as port:
+        server.options.append(f"--listen-client-urls=http://127.0.0.1:{server.port},https://127.0.0.1:{port}")
+        url = f"etcd://mesh:{server.password}@127.0.0.1:{port}/mesh/a?cacert={certificate}"
+        with server:
+            assert join(f"{url}&cert={certificate}&key={key}", "a:1").campaign() == "a:1"
+            assert "--client-cert-auth" not in caplog.text
+            with pytest.raises(StoreUnavailableError):
+                join(url, "b:1").campaign()
+
+
 def test_renewal_keeps_lease(join, url):
     first, second = join(url, "a:1", 5), join(url, "b:1")
     end = time.monotonic() + 7
