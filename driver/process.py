@@ -108,13 +108,11 @@ class DriverProcess:
             problem = "" if driver.store.available else "The driver cannot write to its database. See its log."
             return Readiness(problem, addresses=addresses)
         if elector is not None and elector.status.error:
-            problem = f"Driver {address} cannot lead the mesh. {elector.status.error}"
-        elif elector is not None and elector.status.leader not in ("", address):
+            return Readiness(f"Driver {address} cannot lead the mesh.", False, "", addresses, elector.status.error)
+        if elector is not None and elector.status.leader not in ("", address):
             leader = elector.status.leader
             return Readiness(f"Driver {address} is a follower. The leader is {leader}.", False, leader, addresses)
-        else:
-            problem = "The mesh has no leader at the moment. Try again in a few seconds."
-        return Readiness(problem, False, addresses=addresses)
+        return Readiness("The mesh has no leader at the moment. Try again in a few seconds.", False, "", addresses)
 
     async def lead(self, expected_term: int | None = None) -> None:
         """Start a term and the leader's services."""

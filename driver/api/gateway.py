@@ -8,7 +8,7 @@ from typing import Any
 
 from tornado import httputil, routing, web
 
-from computemesh.driver.api.base import JsonHandler
+from computemesh.driver.api.base import JsonHandler, get_certificate_peer
 from computemesh.models.drivers import DRIVERS_HEADER, LEADER_HEADER, NO_LEADER
 
 HEALTH_PATH, READY_PATH, AGENT_PATH = "/healthz", "/readyz", "/v1/agent"
@@ -26,6 +26,8 @@ class Readiness:
     """The API address of another driver that is the leader, if one is known."""
     addresses: tuple[str, ...] = ()
     """The API addresses of all drivers, if there can be several."""
+    cause: str = ""
+    """Details of `problem` for callers with a certificate. They can name the servers of the database and of etcd."""
 
 
 class Gateway(routing.Router):
@@ -101,7 +103,10 @@ class _RoleHandler(JsonHandler):
     def refuse(self) -> None:
         self.set_header(LEADER_HEADER, self.readiness.leader or NO_LEADER)
         self.set_header("retry-after", 1)
-        self.write_json({"error": self.readiness.problem}, 503)
+        problem, cause = self.readiness.problem, self.readiness.cause
+        if cause:
+            problem += f" {cause}" if get_certificate_peer(self.request) else " See its log."
+        self.write_json({"error": problem}, 503)
 
 
 class _ReadyHandler(_RoleHandler):

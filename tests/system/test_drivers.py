@@ -63,7 +63,9 @@ def probe(harness, driver, path, **headers):
             connection.request("GET", path, headers=headers)
         except ConnectionRefusedError as error:
             raise DriverUnreachableError(str(error)) from None
-        return connection.getresponse()
+        response = connection.getresponse()
+        response.text = response.read().decode()
+        return response
 
 
 def run(harness, *arguments, driver="driver"):
@@ -263,6 +265,8 @@ def test_work_continues_without_database(mesh):
 
     mesh.database.kill()
     wait_for(lambda: all(probe(harness, name, "/readyz").status == 503 for name in DRIVERS))
+    text = wait_for(lambda: "cannot lead" in (text := probe(harness, "second", "/readyz").text) and text)
+    assert str(mesh.database.port) not in text
     with pytest.raises(RequestRejectedError, match="database"):
         harness.token()
     (harness.shared / "release").touch()
