@@ -85,10 +85,13 @@ def add(file: Path, home: Path | None) -> None:
 def remove(address: str, home: Path | None) -> None:
     """Remove a stopped driver from the list.
 
-    Its machine still has the mesh's keys. Delete its home directory, and change the database's password.
+    Its machine still has the mesh's keys and an administrator's access. Delete its home directory. If you cannot,
+    change the passwords of the shared services and replace the CA.
     """
     connect_as_admin(home).delete(f"/v1/drivers/{quote(address, safe='')}")
     click.echo(f"Driver {address} is removed.")
+    click.echo("Its machine still has the mesh's keys and an administrator's access. Delete its home directory.")
+    click.echo("If you cannot, change the shared services' passwords, and run `mesh ca rotate` and `mesh ca retire`.")
 
 
 @drivers.command(name="step-down")
