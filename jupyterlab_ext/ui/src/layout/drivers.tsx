@@ -31,10 +31,11 @@ export function Drivers(props: { mesh: MeshState }): React.ReactElement | null {
       <ul>
         {drivers.map(driver => (
           <li key={driver.address}>
-            <StateIcon state={ICONS[driver.role]} />
             <span>
-              {driver.address} <span className="jp-Mesh-note">{describe(driver, mixed)}</span>
-            </span>
+              <StateIcon state={ICONS[driver.role]} />
+              {driver.address}
+            </span>{' '}
+            <span className="jp-Mesh-note">{describe(driver, mixed)}</span>
           </li>
         ))}
       </ul>

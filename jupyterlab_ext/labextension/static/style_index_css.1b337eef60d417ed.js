@@ -492,10 +492,16 @@
 }
 
 .jp-Mesh-drivers li {
+  column-gap: 6px;
   display: flex;
-  gap: 4px;
+  flex-wrap: wrap;
   overflow-wrap: anywhere;
-  padding: 1px 0;
+  padding: 1px 0 1px 16px;
+}
+
+.jp-Mesh-drivers .jp-Mesh-icon {
+  margin: 0 4px 0 -16px;
+  vertical-align: -1px;
 }
 
 .jp-Mesh-driverLinks a {
