@@ -25,11 +25,20 @@ from distributed.protocol.serialize import ToPickle
 from distributed.versions import get_versions
 
 from computemesh.exceptions import SchedulerRestartedError
+from computemesh.net import fire_and_forget
 from computemesh.net.journal import GraphJournal
 from computemesh.net.reconnect import RESUBMIT, ReconnectState
 from computemesh.net.resumable import ResumableComm, SchedulerLostError
 from computemesh.protocol.dask_extensions import SET_ENV_VARS_OP
-from computemesh.protocol.failover import ANNOUNCE_OP, DESCRIBE_OP, PROBE_OP, RESTORE_OP, ClientState, ObjectName
+from computemesh.protocol.failover import (
+    ANNOUNCE_OP,
+    DESCRIBE_OP,
+    FIRE_AND_FORGET,
+    PROBE_OP,
+    RESTORE_OP,
+    ClientState,
+    ObjectName,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -53,7 +62,6 @@ _SETTINGS = frozenset({"register_scheduler_plugin", "register_worker_plugin", "s
 """Calls whose effect a new scheduler needs."""
 _RESENT = frozenset({"cancel-keys", "publish_flush_batched_send"})
 STOPPED = "The scheduler has closed the connection, usually because the cluster or the mesh was stopped."
-_FIRE_AND_FORGET = "fire-and-forget"
 
 
 @dataclass(frozen=True)
@@ -101,6 +109,7 @@ def install() -> None:
 
     ensure_connected.has_failover = True  # type: ignore[attr-defined]
     Client._ensure_connected = ensure_connected  # type: ignore[method-assign]
+    fire_and_forget.install()
 
 
 class CrashCounter:
@@ -152,6 +161,7 @@ class ClientFailover:
         self._configuration: dict[object, tuple[str, Mapping[str, Any]]] = {}
         self._detached: dict[Key, asyncio.Task[None]] = {}
         """Each task keeps the future of a `distributed.fire_and_forget` key until that is done."""
+        self._close_guard = fire_and_forget.CloseGuard(client, self._write, self._detached)
         self._crashes = CrashCounter()
         self._pending: set[Key] = set()
         self._abandoned: set[Key] = set()
@@ -207,7 +217,8 @@ class ClientFailover:
                 self._topics.add(message["topic"])
             case "unsubscribe-topic":
                 self._topics.discard(message["topic"])
-            case "client-desires-keys" if message.get("client") == _FIRE_AND_FORGET:
+            case "client-desires-keys" if message.get("client") == FIRE_AND_FORGET:
+                self._close_guard.record_call()
                 for key in message["keys"]:
                     if key in self._client.futures and key not in self._detached:
                         self._detached[key] = asyncio.create_task(self._keep(Future(key, self._client)))
@@ -430,7 +441,8 @@ class ClientFailover:
         )
         self._write({"op": RESTORE_OP, "state": state})
         if detached := list(pending & self._detached.keys()):
-            self._write({"op": "client-desires-keys", "keys": detached, "client": _FIRE_AND_FORGET})
+            self._write({"op": "client-desires-keys", "keys": detached, "client": FIRE_AND_FORGET})
+            self._close_guard.request()
         for message in messages:
             self._write(message)
         self._probe()

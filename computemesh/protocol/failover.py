@@ -20,6 +20,13 @@ DESCRIBE_OP = "mesh_describe_failover"
 """Client to scheduler: return the scheduler's ``id`` and ``max_restarts``, and send `ANNOUNCE_OP` from now on."""
 RESTORE_OP = "mesh-restore"
 """Client to scheduler: apply a `ClientState`. The reply counts the ``remaining`` tasks, and has ``is_busy``."""
+STORE_OP = "mesh-store"
+"""Client to scheduler: reply with the same ``number`` when the `FIRE_AND_FORGET` tasks so far are stored or have ended.
+
+An ``urgent`` request stores them at once, and its reply can have an ``error``.
+"""
+FIRE_AND_FORGET = "fire-and-forget"
+"""The Dask client that wants the keys of `distributed.fire_and_forget`."""
 PROBE_OP = "mesh-probe"
 """Client to scheduler: reply with those of the ``keys`` that the scheduler has forgotten, and with its ``epoch``."""
 EPOCH_FIELD = "mesh-epoch"

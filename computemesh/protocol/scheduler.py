@@ -178,6 +178,8 @@ class DemandReport(Message, frozen=True, kw_only=True, tag="demand-report"):
     """Number of connected clients, without those of tasks."""
     retained: bool = False
     """Whether the cluster has unfinished tasks, named jobs or published datasets, which must outlive its clients."""
+    detached_tasks: int = 0
+    """Number of unfinished tasks of `distributed.fire_and_forget`."""
 
 
 class MigrationRequest(Message, frozen=True, kw_only=True, tag="migration-request"):

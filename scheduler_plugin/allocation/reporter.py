@@ -49,6 +49,12 @@ class DemandReporter:
         self.notice = notice
         self._check()
 
+    def set_detached_tasks(self, count: int) -> None:
+        """Record the number of unfinished fire-and-forget tasks."""
+        if count != self._tracker.detached_tasks:
+            self._tracker.detached_tasks = count
+            self.check_soon()
+
     def on_slots_changed(self) -> None:
         """Report the next shortage without delay if the last one has ended."""
         report = self._last_report

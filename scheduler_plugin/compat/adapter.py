@@ -252,6 +252,16 @@ class SchedulerAdapter:
             self.patches.patch_handler(scheduler.handlers, handler.__name__, handler)
         self.patches.patch_method(scheduler, "client_releases_keys", release_keys)
 
+    def observe_desired_keys(self, callback: Callable[[Collection[Key], str], None]) -> None:
+        """Call `callback` with the keys and the client after each ``client-desires-keys`` message."""
+        original = self.scheduler.stream_handlers["client-desires-keys"]
+
+        def desire_keys(keys: Collection[Key], client: str) -> None:
+            original(keys=keys, client=client)
+            callback(keys, client)
+
+        self.patches.patch_handler(self.scheduler.stream_handlers, "client-desires-keys", desire_keys)
+
     def override_replica_placement(self, find_recipient: ReplicaOverride, find_dropper: ReplicaOverride) -> None:
         """Replace the choices of the active memory manager, if the scheduler has one."""
         amm: ActiveMemoryManagerExtension | None = self.scheduler.extensions.get("amm")

@@ -35,6 +35,7 @@ from computemesh.scheduler_plugin.server.datasets import DurableDatasets
 from computemesh.scheduler_plugin.server.driver_connection import LOG_FORMAT, DriverLink
 from computemesh.scheduler_plugin.server.env_vars import ClusterEnvVars
 from computemesh.scheduler_plugin.server.failover import SchedulerFailover
+from computemesh.scheduler_plugin.server.fire_and_forget import FireAndForgetBatches
 from computemesh.scheduler_plugin.server.garbage_collection import collect_when_idle
 from computemesh.scheduler_plugin.server.gather import gather
 from computemesh.scheduler_plugin.server.workspace_relay import WorkspaceRelay, is_workspace_connection
@@ -139,13 +140,21 @@ async def serve(
         datasets = DurableDatasets(
             plugin.adapter, link.storage, scheduler.workspace.staging, variables, plugin.recovery.adoption
         )
+        batches = FireAndForgetBatches(plugin.adapter, datasets, plugin.allocation.reporter.set_detached_tasks)
         link.handlers |= {"named-jobs": datasets.describe_jobs, "cancel-named-job": datasets.cancel_job}
         if configuration.previous_starts:
             scheduler.workspace.expect_clients(lambda: plugin.recovery.adoption.holding)
         plugin.adapter.override_gather(gather)
         link.attach(plugin)
         stop_accepting = accept_routed_connections(connections_socket, scheduler.accept)
-        jobs = (_serve_driver(link), datasets.run(), scheduler.finished(), _wait_for_signal(), collect_when_idle())  # type: ignore[no-untyped-call]
+        jobs = (
+            _serve_driver(link),
+            datasets.run(),
+            batches.run(),
+            scheduler.finished(),  # type: ignore[no-untyped-call]
+            _wait_for_signal(),
+            collect_when_idle(),
+        )
         done, pending = await asyncio.wait(map(asyncio.create_task, jobs), return_when=asyncio.FIRST_COMPLETED)
         stop_accepting()
         for task in pending:

@@ -124,13 +124,29 @@ class DurableDatasets:
             for dataset in list(self._datasets.values()):
                 if dataset.job is not None and dataset.job.expires_at <= time.time():
                     self._remove(dataset, "expired")
-            await self._save_releases()
+            await self.save_releases()
             with suppress(RequestRejectedError):
                 await self._save_shared()
 
     async def wait_until_restored(self) -> None:
         """Wait until the datasets of the previous scheduler are published again."""
         await self.restored.wait()
+
+    # Batches of fire-and-forget tasks
+
+    @property
+    def batches(self) -> list[Dataset]:
+        """The stored batches."""
+        return [dataset for dataset in self._datasets.values() if dataset.status.is_batch]
+
+    async def add_batch(self, keys: Sequence[Key]) -> None:
+        """Store and hold `keys` without publishing them, or raise `RequestRejectedError` or `SerializationError`."""
+        await self._put([f"fire-and-forget-{secrets.token_hex(12)}"], [keys], [None], False, is_batch=True)
+
+    def remove_batch(self, batch: Dataset) -> None:
+        """Release the keys of a batch, and delete it soon."""
+        if self._is_current(batch):
+            self._remove(batch, "")
 
     # Requests of clients and of the driver
 
@@ -141,14 +157,19 @@ class DurableDatasets:
     async def cancel_job(self, name: str) -> dict[str, Any]:
         """Like `cancel_named_job`, but return only when the next scheduler would know of it."""
         before = cancel_named_job(self._scheduler, name)
-        await self._save_releases()
+        await self.save_releases()
         return before
 
     async def _check_storage(self) -> None:
         await self._retry("Cannot submit the job", lambda: self._storage.write({}, {}))
 
     async def _put(
-        self, names: Sequence[Key], keys: Sequence[Sequence[Key]], data: Sequence[object], override: bool
+        self,
+        names: Sequence[Key],
+        keys: Sequence[Sequence[Key]],
+        data: Sequence[object],
+        override: bool,
+        is_batch: bool = False,
     ) -> None:
         new = []
         for name, own_keys, own_data in zip(names, keys, data, strict=True):
@@ -157,7 +178,7 @@ class DurableDatasets:
                 frames = await asyncio.to_thread(serialize, graph)
             except Exception as error:
                 raise SerializationError(f"Cannot store the graph of {name!r}: {error}") from None
-            new.append((Dataset("", DatasetStatus(0), name, own_keys, own_data), frames))
+            new.append((Dataset("", DatasetStatus(0, is_batch=is_batch), name, own_keys, own_data), frames))
 
         async def publish() -> None:
             for name in names:
@@ -189,7 +210,7 @@ class DurableDatasets:
         finally:
             self._publishing -= 1
             self._wake.set()
-        await self._save_releases()
+        await self.save_releases()
 
     async def _retry(self, failure: str, write: Callable[[], Awaitable[None]]) -> None:
         deadline = time.monotonic() + PUBLISH_TIMEOUT
@@ -208,7 +229,7 @@ class DurableDatasets:
         for dataset in [dataset for dataset in self._datasets.values() if dataset.name in names]:
             job = dataset.job
             self._remove(dataset, "expired" if job is not None and job.expires_at <= time.time() else "released")
-        await self._save_releases()
+        await self.save_releases()
 
     def _add(self, dataset: Dataset) -> None:
         """Publish a dataset in place of an older one. The caller holds its keys."""
@@ -216,13 +237,18 @@ class DurableDatasets:
             self._remove(old, "", keep=set(dataset.wanted) if old.client == dataset.client else ())
         self._datasets[dataset.client] = dataset
         self._scheduler.client_desires_keys((), dataset.client)  # This registers the client.
-        self._published[dataset.name] = {"data": dataset.data, "keys": dataset.keys}
+        if not dataset.status.is_batch:
+            self._published[dataset.name] = {"data": dataset.data, "keys": dataset.keys}
 
     def _remove(self, dataset: Dataset, reason: EndReason, keep: Collection[Key] = ()) -> None:
-        del self._datasets[dataset.client], self._published[dataset.name]
+        del self._datasets[dataset.client]
         self._changed.discard(dataset)
         self._deleted[dataset.entry] = reason
         self._scheduler.client_releases_keys([key for key in dataset.keys if key not in keep], dataset.client)
+        if dataset.status.is_batch:
+            del self._scheduler.clients[dataset.client]
+        else:
+            del self._published[dataset.name]
         self._wake.set()
 
     def _on_keys_released(self, keys: Collection[Key], client: str) -> None:
@@ -257,7 +283,7 @@ class DurableDatasets:
             raise OSError(errno.EDQUOT, str(error)) from None
         return True
 
-    async def _save_releases(self) -> None:
+    async def save_releases(self) -> None:
         """Store the changed and deleted datasets. If that fails or takes long, tell the workers instead."""
         if not self._changed and not self._deleted:
             return
@@ -413,6 +439,8 @@ class DurableDatasets:
             names = format_names(sorted(missing))
             problem = f"no worker has kept the environment variables {names}. Call `mesh.set_env_vars` to continue."
             self._lacking_variables.append((dataset, self._fail(dataset, problem)))
+            dataset.lacks_variables = True
+            logger.warning("Cannot resume %s yet, because %s", dataset.label, problem)
         else:
             try:
                 await self._submit(dataset, failed)
@@ -420,6 +448,7 @@ class DurableDatasets:
                 logger.exception("Cannot resume %s", dataset.label)
                 self._fail(dataset, f"its graph cannot be loaded ({type(error).__name__}: {error}). Submit it again.")
                 self._set_stable(dataset)
+            dataset.lacks_variables = False
 
     def _fail(self, dataset: Dataset, problem: str) -> list[Key]:
         text = f"The scheduler was restarted, and {dataset.label} was not resumed, because {problem}"

@@ -51,6 +51,8 @@ class DatasetStatus(msgspec.Struct):
     """A resumed dataset becomes stable when it makes progress, or when its scheduler has run for some time."""
     blame: int = 0
     """Increases when a scheduler ends while the dataset is not stable."""
+    is_batch: bool = False
+    """Whether the dataset is a batch of fire-and-forget tasks, which is not published."""
 
 
 @dataclass(eq=False)
@@ -70,6 +72,10 @@ class Dataset:
         self.job: DetachedJobRecord | None = parse_job_record(self.name)
         self.client = f"published-{stringify(self.name)}"  # Dask's client ID for the keys of a dataset
         self.label = f"dataset {self.name!r}" if self.job is None else f"job {self.job.id!r}"
+        if self.status.is_batch:
+            self.label = "a batch of fire_and_forget tasks"
+        self.lacks_variables = False
+        """Whether the keys are marked as failed only until the environment variables are set."""
         self.identity = self.name if self.job is None else (DetachedJobRecord, self.job.id)
         """A dataset replaces an older one with the same identity."""
 

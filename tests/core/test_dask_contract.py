@@ -44,10 +44,12 @@ FUNCTIONS = {
         "resources, retries, fifo_timeout, actors"
     ),
     "distributed.Client._reconnect": "self",
+    "distributed.Client.close": "self, timeout",
     "distributed.Client._send_to_scheduler": "self, msg",
     "distributed.Future._result": "self, raiseit",
     "distributed.Scheduler._apply_annotations": "self, tasks, annotations_by_type, global_annotations",
     "distributed.Scheduler._client_releases_keys": "self, keys, cs, recommendations",
+    "distributed.Scheduler.client_desires_keys": "self, keys, client",
     "distributed.Scheduler.report_on_key": "self, key, ts, client",
     "distributed.Scheduler.transitions": "self, recommendations, stimulus_id",
     "distributed.Scheduler.update_data": "self, who_has, nbytes, client",
