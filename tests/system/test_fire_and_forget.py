@@ -223,3 +223,20 @@ def test_lost_input_is_logged(harness, gate, start):
     (cluster,) = harness.api.clusters()
     logs = run_cli("clusters", "logs", cluster.id, "--home", str(harness.get_home("alice"))).stdout
     assert "Lost 1 fire_and_forget task" in logs
+
+
+def test_asynchronous_clients_wait(harness, gate, start):
+    code = """
+    import asyncio
+    async def main():
+        options = {"address": client.scheduler.address, "security": client.security, "asynchronous": True}
+        async with distributed.Client(**options) as first:
+            distributed.fire_and_forget(first.submit(step, 0))
+        second = await distributed.Client(**options)
+        distributed.fire_and_forget(second.submit(step, 1))
+        await second.close()
+    asyncio.run(main())
+    """
+    assert "fire_and_forget" not in finish(start(code))
+    assert count_batches(harness) == 2
+    drain(harness, gate, 2)
