@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import re
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -271,6 +272,12 @@ def up(
         "" if election == "none" else election or defaults.election,
         storage or defaults.storage,
     )
+    if listen.election and not re.search("[?&]cert=", listen.election):
+        text = (
+            "The election URL has no client certificate. etcd lets anonymous callers renew a lease, so users' code "
+            "could prevent a failover. Start etcd with --client-cert-auth, and add the options cert and key."
+        )
+        click.secho(f"Warning: {text}", fg="yellow", err=True)
     if tailscale:
         listen = use_tailscale(listen)
     if install_service:

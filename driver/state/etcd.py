@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import http.client
 import json
-import logging
 import ssl
 import threading
 import time
@@ -17,8 +16,6 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 
 from computemesh.driver.state.errors import StoreUnavailableError
 from computemesh.exceptions import ConfigurationError
-
-logger = logging.getLogger(__name__)
 
 DEFAULT_PORT = 2379
 REQUEST_TIMEOUT = 1.0
@@ -78,13 +75,6 @@ class EtcdClient:
         if not self._user or not self._password:
             raise self._anonymous_error("The URL has no user or no password")
         self._token = ""
-        if "cert" not in options:
-            logger.warning(
-                "The URL of %s has no client certificate. Even with passwords, etcd lets anonymous callers renew a "
-                "lease and raise alarms, so users' code could prevent a failover. Start etcd with --client-cert-auth, "
-                "and add the options cert and key.",
-                self.name,
-            )
 
     def call(self, method: str, request: Mapping[str, object], deadline: float) -> dict[str, Any]:
         """Send an idempotent request, such as ``kv/range``, to the first endpoint that works.

@@ -10,6 +10,7 @@ from computemesh.driver.state.election import open_election
 from computemesh.driver.state.errors import StoreUnavailableError
 from computemesh.driver.state.store import StateStore
 from computemesh.exceptions import ConfigurationError
+from computemesh.testing import run_cli
 from computemesh.testing.ports import reserved_port
 from computemesh.testing.services import EtcdServer
 from computemesh.testing.waiting import wait_for
@@ -121,12 +122,14 @@ def test_etcd_with_tls_and_password_file(join, tmp_path):
                 join(f"{url}&tls=true", "b:1").campaign()
 
 
-def test_etcd_without_client_certificate_warns(join, etcd, caplog):
-    join(etcd.create_database(), "a:1").campaign()
-    assert "--client-cert-auth" in caplog.text
+@pytest.mark.parametrize(("options", "warned"), [("cacert=ca", True), ("cacert=ca&cert=own", False)])
+def test_warning_without_client_certificate(tmp_path, options, warned):
+    result = run_cli("up", "--home", str(tmp_path), "--election", f"etcd://mesh@127.0.0.1/mesh?{options}")
+    assert "--election needs a database" in result.stderr
+    assert ("--client-cert-auth" in result.stderr) == warned
 
 
-def test_etcd_with_client_certificate(join, tmp_path, caplog):
+def test_etcd_with_client_certificate(join, tmp_path):
     certificate, key = create_certificate(tmp_path, "/O=mesh")  # etcd's JSON API rejects a common name.
     options = [f"--cert-file={certificate}", f"--key-file={key}", f"--trusted-ca-file={certificate}"]
     server = EtcdServer(options=[*options, "--client-cert-auth"])
@@ -135,7 +138,6 @@ def test_etcd_with_client_certificate(join, tmp_path, caplog):
         url = f"etcd://mesh:{server.password}@127.0.0.1:{port}/mesh/a?cacert={certificate}"
         with server:
             assert join(f"{url}&cert={certificate}&key={key}", "a:1").campaign() == "a:1"
-            assert "--client-cert-auth" not in caplog.text
             with pytest.raises(StoreUnavailableError):
                 join(url, "b:1").campaign()
 
