@@ -173,6 +173,7 @@ class MeshPlugin(SchedulerPlugin):
             before_secession=(adoption.record_secession,),
             before_new_tasks=(adoption.before_new_tasks,),
             before_scatter=(adoption.before_scatter,),
+            after_replica_added=(adoption.generations.label_replica,),
             before_graph=(self.jobs.record_source,),
             before_status_report=(lifecycle.eligibility.record_status,),
             after_heartbeat=(lifecycle.heartbeats.read,),
@@ -258,6 +259,7 @@ class MeshPlugin(SchedulerPlugin):
     def update_graph(self, scheduler: Scheduler, *, client: str, tasks: Collection[Key], **kwargs: object) -> None:
         """Record the job and the requirements of new tasks, before Dask places them."""
         self.lifecycle.reattachment.reconcile()
+        self.recovery.adoption.generations.add_graph(client, tasks)
         self.jobs.add_graph(client, tasks)
         self.placement.queue.add_tasks(tasks)
 

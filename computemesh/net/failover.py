@@ -31,12 +31,16 @@ from computemesh.net.reconnect import RESUBMIT, ReconnectState
 from computemesh.net.resumable import ResumableComm, SchedulerLostError
 from computemesh.protocol.dask_extensions import SET_ENV_VARS_OP
 from computemesh.protocol.failover import (
+    ACCEPT_OP,
     ANNOUNCE_OP,
     DESCRIBE_OP,
     FIRE_AND_FORGET,
+    GENERATIONS_OP,
+    NUMBER_FIELD,
     PROBE_OP,
     RESTORE_OP,
     ClientState,
+    GraphGenerations,
     ObjectName,
 )
 
@@ -60,6 +64,8 @@ _UNREPEATABLE = frozenset(
 """Calls that may have had an effect before the scheduler failed."""
 _SETTINGS = frozenset({"register_scheduler_plugin", "register_worker_plugin", "set_metadata"})
 """Calls whose effect a new scheduler needs."""
+_SCATTERS = {"scatter": "data", "update_data": "who_has"}
+"""The calls that create keys without a graph, and the arguments that have these keys."""
 _RESENT = frozenset({"cancel-keys", "publish_flush_batched_send"})
 STOPPED = "The scheduler has closed the connection, usually because the cluster or the mesh was stopped."
 
@@ -165,6 +171,7 @@ class ClientFailover:
         self._crashes = CrashCounter()
         self._pending: set[Key] = set()
         self._abandoned: set[Key] = set()
+        self._last_restored_graph = 0
         self._restored, self._ended, self._probing, self._has_changes = True, False, False, False
         self._tasks: list[asyncio.Task[None]] = []
         self.loss_reason = ""
@@ -175,6 +182,7 @@ class ClientFailover:
         client = self._client
         client._stream_handlers.update(
             {
+                ACCEPT_OP: self._handle_accept,
                 ANNOUNCE_OP: self._handle_announce,
                 PROBE_OP: self._handle_probe,
                 RESTORE_OP: self._handle_restored,
@@ -210,7 +218,10 @@ class ClientFailover:
         """Record a message, and send it if the scheduler is connected."""
         match operation := message["op"]:
             case "update-graph":
-                self.journal.add_graph(message)
+                # The scheduler also cancels the dependents of a cancelled key, whose futures remain.
+                self.journal.release(filter(self._is_cancelled, message["keys"]))
+                if (number := self.journal.add_graph(message)) is not None:
+                    message = {**message, NUMBER_FIELD: number}
             case "client-releases-keys" | "cancel-keys":
                 self.journal.release(message["keys"])
             case "subscribe-topic":
@@ -241,6 +252,9 @@ class ClientFailover:
                 if self._stream.closed() and (self._ended or self._client.status != "running"):
                     self._end()
                     raise
+
+    def _is_cancelled(self, key: Key) -> bool:
+        return (state := self._client.futures.get(key)) is not None and state.status == "cancelled"
 
     def _write(self, message: Mapping[str, Any]) -> None:
         if not self._stream.closed():
@@ -280,6 +294,8 @@ class ClientFailover:
             restarts = self._restarts
             try:
                 response = await getattr(self._calls, operation)(**arguments)
+                if operation in _SCATTERS:
+                    await self._record_scatter(arguments[_SCATTERS[operation]])
             except OSError as error:
                 if await self._was_replaced(restarts, error):
                     if operation == "log_event":  # Output must neither repeat nor fail its task.
@@ -304,6 +320,11 @@ class ClientFailover:
         await self._wait_until(lambda: self._connected)
         return self._restarts > restarts and not self._ended
 
+    async def _record_scatter(self, keys: Collection[Key]) -> None:
+        generations = await getattr(self._calls, GENERATIONS_OP)(keys=list(keys))
+        self.journal.release(filter(self._is_cancelled, keys))
+        self.journal.add_values(generations, generations)
+
     def _record_call(self, operation: str, arguments: Mapping[str, Any]) -> None:
         if operation.removeprefix("un") in _SETTINGS:
             name = operation.removeprefix("un"), arguments.get("name") or tuple(arguments.get("keys", ()))
@@ -316,11 +337,15 @@ class ClientFailover:
     def _handle_announce(self, names: Collection[ObjectName], **_: object) -> None:
         self._names.update(names)
 
-    def _handle_probe(self, number: int, forgotten: Collection[Key], epoch: int) -> None:
-        self.journal.confirm(number, forgotten, epoch)
+    def _handle_accept(self, number: int, generations: tuple[int, Mapping[Key, int]]) -> None:
+        self.journal.accept(number, GraphGenerations(*generations))
+
+    def _handle_probe(self, number: int, forgotten: Collection[Key], generations: Mapping[Key, int]) -> None:
+        self.journal.confirm(number, forgotten, generations)
         self._probing = False
 
-    def _handle_restored(self, remaining: int, is_busy: bool) -> None:
+    def _handle_restored(self, remaining: int, is_busy: bool, generation: int) -> None:
+        self.journal.accept_restored(self._last_restored_graph, generation)
         self._crashes.record_restore(remaining, is_busy, time.monotonic())
         self._restored, self._abandoned = True, set()
 
@@ -333,16 +358,27 @@ class ClientFailover:
         while self._client.status != "closed":
             await asyncio.sleep(TICK_INTERVAL)
             is_slow_tick = not (ticks := ticks + 1) % SLOW_TICKS
-            is_due = self._has_changes or (is_slow_tick and self.journal.has_released_keys)
+            # A future from a queue, a variable or a dataset comes without a graph.
+            has_new_futures = len(self._client.futures) > self.journal.count_wanted()
+            is_due = self._has_changes or has_new_futures or (is_slow_tick and self.journal.has_released_keys)
             if is_due and self._connected and not self._probing:
+                if has_new_futures:
+                    self.journal.add_values(await self._list_futures())
                 self._probe()
             if is_slow_tick and (address := self._settings.get_address()) != self._address:
                 await self._follow(address)
 
     def _probe(self) -> None:
-        number, keys = self.journal.start_probe()
+        number, keys, values = self.journal.start_probe()
         self._probing, self._has_changes = True, False
-        self._write({"op": PROBE_OP, "number": number, "keys": keys})
+        self._write({"op": PROBE_OP, "number": number, "keys": keys, "values": values})
+
+    async def _list_futures(self) -> list[Key]:
+        """Return the keys of the futures. The journal has seen all messages about them."""
+        with self._client._refcount_lock:
+            keys = list(self._client.futures)
+        await asyncio.sleep(0)  # Dask has scheduled a call of `send` for the graph of each of these futures.
+        return [key for key in keys if key in self._client.futures]
 
     async def _follow(self, address: str) -> None:
         """Leave the scheduler if another one runs at the cluster's new address. The old one may still respond."""
@@ -379,9 +415,7 @@ class ClientFailover:
                 self._end(reason)
                 return
             await asyncio.sleep(RETRY_INTERVAL)
-        with self._client._refcount_lock:
-            keys = list(self._client.futures)
-        await asyncio.sleep(0)  # Dask has scheduled a call of `send` for the graph of each of these futures.
+        keys = await self._list_futures()
         self._stream, self._address, self._restarts = stream, address, self._restarts + 1
         self._restore(keys)
 
@@ -410,6 +444,8 @@ class ClientFailover:
     def _restore(self, keys: list[Key]) -> None:
         futures, journal = self._client.futures, self.journal
         statuses = {key: state.status for key in keys if (state := futures.get(key)) is not None}
+        journal.add_values(keys)
+        statuses = {key: status for key, status in statuses.items() if status != "cancelled"}
         pending = {key for key, status in statuses.items() if status in ("pending", "lost")}
         self._crashes.record_crash(not self._pending <= pending, time.monotonic())
         self._pending = pending
@@ -430,15 +466,16 @@ class ClientFailover:
             calls.insert(0, (SET_ENV_VARS_OP, {"variables": ToPickle(variables)}))
         state = ClientState(
             graphs=journal.get_graphs(),
+            generations=journal.get_values(),
             keys=[*statuses, *cancelled],
             finished=[key for key, status in statuses.items() if status == "finished"],
-            inactive=[*(key for key, status in statuses.items() if status in ("error", "cancelled")), *cancelled],
-            reused=journal.get_reused(),
+            inactive=[*(key for key, status in statuses.items() if status == "error"), *cancelled],
             abandoned=list(self._abandoned),
             calls=calls,
             topics=list(self._topics),
             names=list(self._names),
         )
+        self._last_restored_graph = journal.last_number
         self._write({"op": RESTORE_OP, "state": state})
         if detached := list(pending & self._detached.keys()):
             self._write({"op": "client-desires-keys", "keys": detached, "client": FIRE_AND_FORGET})

@@ -38,6 +38,7 @@ from computemesh.protocol.dask_extensions import (
 from computemesh.protocol.failover import (
     ANNOUNCE_OP,
     INVENTORY_KEY,
+    LABEL_OP,
     Inventory,
     ObjectName,
     RunningAttempt,
@@ -66,7 +67,7 @@ class WorkerFailover:
     def __init__(self, worker: Worker, settings: FailoverSettings) -> None:
         self._worker, self._settings, self._address = worker, settings, settings.get_address()
         self._threads = worker.state.nthreads
-        self._scheduler_id, self._epoch = "", 0
+        self._scheduler_id = ""
         self._clients: Collection[str] = ()
         self._names: set[ObjectName] = set()
         self._events: deque[tuple[float, dict[str, Any]]] = deque(maxlen=MAX_EVENTS)
@@ -81,6 +82,7 @@ class WorkerFailover:
         worker.periodic_callbacks["heartbeat"].callback = self._send_heartbeat
         worker.startup_information[INVENTORY_KEY] = lambda _worker: None
         worker.stream_handlers[ANNOUNCE_OP] = self._handle_announce
+        worker.stream_handlers[LABEL_OP] = self._handle_label
         dask_compat.wrap_execute(worker, self._execute)
         dask_compat.on_free_keys(worker, self._invalidate)
 
@@ -146,12 +148,11 @@ class WorkerFailover:
         self._registering = True
         inventory = Inventory(
             results=[
-                tuple(StoredResult(key, ts.get_nbytes(), typename(ts.type), key in state.actors))
+                tuple(StoredResult(key, ts.run_id, ts.get_nbytes(), typename(ts.type), key in state.actors))
                 for key, ts in state.tasks.items()
                 if ts.state == "memory"
             ],
             running=[tuple(self._describe(ts)) for ts in running if self._inherited[ts.key]],
-            epoch=self._epoch,
             plugins=list(self._worker.plugins),
             clients=list(self._clients),
             names=list(self._names),
@@ -204,9 +205,13 @@ class WorkerFailover:
         while is_connected and self._events and self._events[0][0] < start - OUTPUT_RETENTION:
             self._events.popleft()
 
-    def _handle_announce(self, id: str, clients: Collection[str], names: Collection[ObjectName], epoch: int) -> None:  # noqa: A002
-        self._scheduler_id, self._clients, self._epoch = id, clients, max(epoch, self._epoch)
+    def _handle_announce(self, id: str, clients: Collection[str], names: Collection[ObjectName]) -> None:  # noqa: A002
+        self._scheduler_id, self._clients = id, clients
         self._names.update(names)
+
+    def _handle_label(self, key: Key, run_id: int) -> None:
+        if (ts := self._worker.state.tasks.get(key)) is not None and ts.state == "memory":
+            ts.run_id = max(ts.run_id, run_id)
 
 
 def _is_output(message: dict[str, Any]) -> bool:

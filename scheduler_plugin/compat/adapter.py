@@ -63,6 +63,7 @@ class OriginalMethods:
         self.stimulus_queue_slots_maybe_opened = scheduler.stimulus_queue_slots_maybe_opened
         self.check_idle_saturated = scheduler.check_idle_saturated
         self.bulk_schedule = scheduler.bulk_schedule_unrunnable_after_adding_worker
+        self.add_replica = scheduler.add_replica
         self.handle_task_finished = scheduler.stream_handlers["task-finished"]
         self.rebalance = scheduler.handlers["rebalance"]
         self.identity = scheduler.handlers["identity"]
@@ -91,6 +92,8 @@ class SchedulerListeners:
     """Called with the keys that a graph defines."""
     before_scatter: Sequence[Callable[[Mapping[Key, Collection[str]]], None]]
     """Called with the workers that have received each key."""
+    after_replica_added: Sequence[Callable[[TaskState, WorkerState], None]]
+    """Called when a worker has received a value that it has not computed."""
     before_graph: Sequence[Callable[[tuple[SourceCode, ...]], None]]
     """Called with the client code that submitted the graph, which Dask does not pass to plugins."""
     before_status_report: Sequence[Callable[[str, str], None]]
@@ -155,6 +158,17 @@ class SchedulerAdapter:
         for operation, handler in list(self.scheduler.handlers.items()):
             if operation.startswith(prefix):
                 wrap(operation, handler)
+
+    def wrap_graph_handler(
+        self, wrapper: Callable[[dict[str, Any], Callable[..., Awaitable[None]]], Awaitable[None]]
+    ) -> None:
+        """Handle each ``update-graph`` message as ``wrapper(message, original_handler)``."""
+        original = self.scheduler.stream_handlers["update-graph"]
+
+        async def handle(**message: object) -> None:
+            await wrapper(message, original)
+
+        self.patches.patch_handler(self.scheduler.stream_handlers, "update-graph", handle)
 
     def override_placement(
         self,
@@ -333,6 +347,12 @@ class SchedulerAdapter:
                 listener(who_has)
             original_update(who_has=who_has, **details)
 
+        def add_replica(ts: TaskState, ws: WorkerState) -> None:
+            self.original.add_replica(ts, ws)
+            if ts.state == "memory":  # A task that has just finished is still "processing".
+                for listener in listeners.after_replica_added:
+                    listener(ts, ws)
+
         def handle_heartbeat(*, address: str, **message: object) -> object:
             reply = original_heartbeat(address=address, **message)
             if (ws := scheduler.workers.get(address)) is not None:
@@ -352,6 +372,7 @@ class SchedulerAdapter:
 
         patches.patch_method(scheduler, "remove_worker", remove_worker)
         patches.patch_method(scheduler, "_create_taskstate_from_graph", create_tasks)
+        patches.patch_method(scheduler, "add_replica", add_replica)
         patches.patch_method(scheduler, "update_data", update_data)
         patches.patch_handler(scheduler.handlers, "update_data", update_data)
         patches.patch_handler(scheduler.handlers, "unregister", remove_worker)

@@ -22,9 +22,13 @@ from computemesh.scheduler_plugin.compat.adapter import SchedulerAdapter
 Tasks = dict[Key, GraphNode]
 
 
-def use_unique_run_ids() -> None:
-    """Number this process's task attempts and shuffle runs after those of the schedulers that started earlier."""
-    first = int(time.time() * 1e6)
+def use_unique_run_ids(previous_starts: int) -> None:
+    """Number this process's task attempts and shuffle runs after those of the schedulers that started earlier.
+
+    The clock orders the starts that the driver could not store. The number of starts orders those on different
+    machines, whose clocks may differ by up to 19 hours.
+    """
+    first = time.time_ns() // 1000 + (previous_starts << 36)
     TaskState._run_id_iterator = itertools.count(first)
     # The generated constructor refers to this `functools.partial` object, so it is changed in place.
     factory: Any = ShuffleRunSpec.__dataclass_fields__["run_id"].default_factory
@@ -135,10 +139,10 @@ def assign(scheduler: Scheduler, ts: TaskState, ws: WorkerState, run_id: int) ->
         plugin.transition(ts.key, start, "processing", stimulus_id=stimulus_id)
 
 
-def add_replica(scheduler: Scheduler, ts: TaskState, ws: WorkerState, typename: str, is_actor: bool) -> None:
+def add_replica(adapter: SchedulerAdapter, ts: TaskState, ws: WorkerState, typename: str, is_actor: bool) -> None:
     """Record that `ws` has the result of a task in the ``memory`` state."""
     ts.type, ts.actor = typename, is_actor
-    scheduler.add_replica(ts, ws)
+    adapter.original.add_replica(ts, ws)
     if is_actor:
         ws.actors.add(ts)
 

@@ -27,6 +27,7 @@ SIGNATURES: dict[type, dict[str, str]] = {
         "_get_prefix_duration": "self, prefix",
         "_reschedule": "self, key, worker, stimulus_id",
         "_task_to_msg": "self, ts",
+        "add_replica": "self, ts, ws",
         "bulk_schedule_unrunnable_after_adding_worker": "self, ws",
         "check_idle_saturated": "self, ws, occ",
         "client_releases_keys": "self, keys, client, stimulus_id",

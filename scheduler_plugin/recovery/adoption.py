@@ -1,8 +1,8 @@
 """Adopts the results and the running tasks that workers have kept from a previous scheduler.
 
-A worker lists them in its `Inventory`. The scheduler *holds* them until `Adoption.restore` supplies their graphs.
-Only restored graphs use held work. Any other graph discards the keys that it defines, because it may reuse a key for
-another computation.
+A worker lists them in its `Inventory`. The scheduler *holds* them, outside Dask's state, until `Adoption.restore`
+supplies their graphs and their generations. Work of an earlier generation is discarded. So is the held work for the
+keys that a new graph defines.
 """
 
 from __future__ import annotations
@@ -13,7 +13,6 @@ import math
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
-from weakref import WeakKeyDictionary, WeakValueDictionary
 
 from dask.typing import Key
 from distributed.scheduler import Recs, TaskState, WorkerState
@@ -23,7 +22,6 @@ from computemesh import config
 from computemesh.exceptions import SchedulerRestartedError
 from computemesh.models.node import HarvestState, Health, Node
 from computemesh.protocol.failover import (
-    EPOCH_FIELD,
     INVENTORY_KEY,
     GraphMessage,
     Inventory,
@@ -35,10 +33,12 @@ from computemesh.scheduler_plugin.compat.adapter import SchedulerAdapter, Worker
 from computemesh.scheduler_plugin.compat.restore import Tasks
 from computemesh.scheduler_plugin.hooks import Hook
 from computemesh.scheduler_plugin.placement.constraints import ConstraintIndex
+from computemesh.scheduler_plugin.recovery.generations import Generations
 from computemesh.scheduler_plugin.recovery.graphs import (
     Graph,
+    drop_outdated,
+    find_generations,
     find_needed,
-    find_reused,
     find_shuffles,
     load_graphs,
     merge_graphs,
@@ -48,7 +48,7 @@ from computemesh.scheduler_plugin.workers.registry import WorkerRegistry
 logger = logging.getLogger("computemesh.scheduler_plugin")
 
 HOLDER = "mesh-adoption"
-"""The Dask client that wants the held results."""
+"""The Dask client that wants the adopted results until their own clients do."""
 HOLD_PERIOD = 10.0
 """Seconds for which work is held after a worker has registered it. It is held longer while a client is missing."""
 MIN_WORKER_WAIT, MAX_WORKER_WAIT = 2.0, 10.0
@@ -64,6 +64,8 @@ class Progress(NamedTuple):
 
     remaining: int
     running: int
+    generation: int
+    """The generation of the tasks that had none."""
 
 
 def should_wait(node: Node | None, elapsed: float) -> bool:
@@ -86,10 +88,9 @@ class Adoption:
         self._absent_nodes: set[str] = set()
         self._running: dict[Key, tuple[WorkerState, RunningAttempt]] = {}
         """The held attempts."""
-        self._restored: WeakValueDictionary[Key, TaskState] = WeakValueDictionary()
-        """The tasks that may use the work of a late worker."""
-        self._task_epochs: WeakKeyDictionary[TaskState, int] = WeakKeyDictionary()
-        self._worker_epochs: dict[str, int] = {}
+        self._results: dict[WorkerState, dict[Key, StoredResult]] = {}
+        """The held results."""
+        self.generations = Generations(adapter)
         self.awaits_clients: Callable[[], bool] = bool
         """Whether a client of the previous scheduler may still return."""
         self.awaits_datasets: Callable[[], bool] = bool
@@ -122,13 +123,20 @@ class Adoption:
 
     def get_nodes(self) -> set[str]:
         """Return the nodes whose workers must stay, although Dask knows of no work there."""
-        return {str(ws.name) for ws, _ in self._running.values()} | (self._absent_nodes if self.holding else set())
+        workers = {ws for ws, _ in self._running.values()} | {ws for ws, results in self._results.items() if results}
+        return {str(ws.name) for ws in workers} | (self._absent_nodes if self.holding else set())
 
     def tick(self) -> None:
         """Discard the work that nobody has claimed in time."""
-        if (self._running or HOLDER in self._scheduler.clients) and not self.holding:
-            self._discard(list(self._running))
-            self._scheduler.remove_client(HOLDER)
+        if self._has_work and not self.holding:
+            self._discard({*self._running, *(key for results in self._results.values() for key in results)})
+            self._results.clear()
+            if HOLDER in self._scheduler.clients:
+                self._scheduler.remove_client(HOLDER)
+
+    @property
+    def _has_work(self) -> bool:
+        return bool(self._running or self._results) or HOLDER in self._scheduler.clients
 
     # Workers
 
@@ -140,7 +148,6 @@ class Adoption:
             return
         ws.extra[INVENTORY_KEY] = None  # Dask sends the metadata to each client that asks for the workers.
         self._is_restart, self._held_until = True, time.monotonic() + HOLD_PERIOD
-        self._worker_epochs[ws.address] = inventory["epoch"]
         self.inventory_received(ws, inventory)
         self._add_results(ws, [StoredResult(*result) for result in inventory["results"]])
         for attempt in inventory["running"]:
@@ -149,38 +156,22 @@ class Adoption:
         logger.info("Worker %s has kept %d results and %d running tasks", ws.name, *counts)
 
     def on_worker_removed(self, address: str) -> None:
-        """Forget the worker's held attempts."""
+        """Forget the worker's held work."""
         self._running = {key: entry for key, entry in self._running.items() if entry[0].address != address}
-        self._worker_epochs.pop(address, None)
+        self._results = {ws: results for ws, results in self._results.items() if ws.address != address}
 
-    def _may_adopt(self, ts: TaskState, ws: WorkerState) -> bool:
-        return self._restored.get(ts.key) is ts and not self._is_outdated(ws, self._task_epochs.get(ts, 0))
+    def _is_current(self, ts: TaskState, run_id: int) -> bool:
+        return self.generations.is_current(run_id, self.generations.get(ts))
 
-    def _is_outdated(self, ws: WorkerState, epoch: int) -> bool:
-        """Return whether a worker had lost its scheduler before a graph of this epoch was submitted."""
-        return self._worker_epochs.get(ws.address, epoch) < epoch
-
-    def _has_outdated_work(self, key: Key, epoch: int) -> bool:
-        if key in self._running:
-            return self._is_outdated(self._running[key][0], epoch)
-        ts = self._scheduler.tasks.get(key)
-        return ts is not None and any(self._is_outdated(ws, epoch) for ws in ts.who_has or ())
-
-    def _add_results(self, ws: WorkerState, results: Sequence[StoredResult]) -> None:
+    def _add_results(self, ws: WorkerState, results: Iterable[StoredResult]) -> None:
         scheduler, unwanted = self._scheduler, []
-        new = {result.key: result.nbytes for result in results if result.key not in scheduler.tasks}
-        self._discard(self._running.keys() & new)
-        for key, nbytes in new.items():
-            ts = self._restored[key] = scheduler.new_task(key, None, "memory")
-            ts.set_nbytes(nbytes)
-        with restore.mute_reports(scheduler):
-            scheduler.client_desires_keys(new, HOLDER)
         for result in results:
-            known = scheduler.tasks.get(result.key)
-            if known is None or not self._may_adopt(known, ws) or (known.actor and known.who_has):
+            if (known := scheduler.tasks.get(result.key)) is None:
+                self._results.setdefault(ws, {})[result.key] = result
+            elif not self._is_current(known, result.run_id) or (known.actor and known.who_has):
                 unwanted.append(result.key)
             elif known.state == "memory":
-                restore.add_replica(scheduler, known, ws, result.typename, result.actor)
+                restore.add_replica(self._adapter, known, ws, result.typename, result.actor)
             elif self._take_over(known, ws, run_id := restore.next_run_id()):
                 details: dict[str, Any] = {"nbytes": result.nbytes, "typename": result.typename, "type": None}
                 self._adapter.original.handle_task_finished(
@@ -194,10 +185,10 @@ class Adoption:
         key = attempt.key
         if (ts := self._scheduler.tasks.get(key)) is not None:
             is_ready = all(dependency.state == "memory" for dependency in ts.dependencies)
-            if self._may_adopt(ts, ws) and is_ready and self._attach(ts, ws, attempt):
+            if self._is_current(ts, attempt.run_id) and is_ready and self._attach(ts, ws, attempt):
                 return
-        elif key not in self._running or self._running[key][1].duplicate:
-            self._discard([key])
+        elif key not in self._running or _rank(attempt) > _rank(self._running[key][1]):
+            self._discard_attempts([key])
             self._running[key] = ws, attempt
             return
         restore.free_keys(self._scheduler, ws.address, [key])
@@ -240,13 +231,14 @@ class Adoption:
         if not self._is_held(message):
             return False
         ws, attempt = self._running.pop(message["key"])
-        self._add_results(ws, [StoredResult(attempt.key, message["nbytes"], message["typename"], actor=False)])
+        result = StoredResult(attempt.key, attempt.run_id, message["nbytes"], message["typename"], actor=False)
+        self._add_results(ws, [result])
         return True
 
     def consume_failure(self, message: WorkerMessage) -> bool:
         """Forget a held attempt that has failed. Its task runs again when its graph is restored."""
         if held := self._is_held(message):
-            self._discard([message["key"]])
+            self._discard_attempts([message["key"]])
         return held
 
     def record_secession(self, message: WorkerMessage) -> None:
@@ -259,12 +251,41 @@ class Adoption:
 
     def before_new_tasks(self, keys: Collection[Key]) -> None:
         """Discard the held work for the keys that a new graph defines."""
-        if not self._restoring and (self._running or HOLDER in self._scheduler.clients):
+        if not self._restoring and self._has_work:
             self._discard(keys)
 
-    def _discard(self, keys: Collection[Key]) -> None:
+    def claim(self, generations: Mapping[Key, int]) -> None:
+        """Add the held results of these generations to Dask's state. Discard the other held results for these keys."""
+        scheduler = self._scheduler
+        for ws, held in self._results.items():
+            results = [held.pop(key) for key in held.keys() & generations.keys()]
+            new = {
+                result.key: result.nbytes
+                for result in results
+                if result.key not in scheduler.tasks
+                and self.generations.is_current(result.run_id, generations[result.key])
+            }
+            self._discard_attempts(new)
+            for key, nbytes in new.items():
+                scheduler.new_task(key, None, "memory").set_nbytes(nbytes)
+            self.generations.assign({key: generations[key] for key in new})
+            with restore.mute_reports(scheduler):
+                scheduler.client_desires_keys(new, HOLDER)
+            restore.free_keys(scheduler, ws.address, [item.key for item in results if item.key not in scheduler.tasks])
+            self._add_results(ws, [result for result in results if result.key in scheduler.tasks])
+
+    def _discard_attempts(self, keys: Iterable[Key]) -> None:
         for key in [key for key in keys if key in self._running]:
             restore.free_keys(self._scheduler, self._running.pop(key)[0].address, [key])
+
+    def _discard_results(self, keys: Collection[Key]) -> None:
+        unique = set(keys)
+        for ws, held in self._results.items():
+            restore.free_keys(self._scheduler, ws.address, [held.pop(key).key for key in held.keys() & unique])
+
+    def _discard(self, keys: Collection[Key]) -> None:
+        self._discard_attempts(keys)
+        self._discard_results(keys)
         if HOLDER in self._scheduler.clients and (known := [key for key in keys if key in self._scheduler.tasks]):
             self._scheduler.client_releases_keys(known, HOLDER)
 
@@ -273,10 +294,10 @@ class Adoption:
         client: str,
         graphs: Sequence[GraphMessage | Graph],
         keys: Collection[Key],
+        generations: Mapping[Key, int | None],
         *,
         finished: Collection[Key] = (),
         inactive: Collection[Key] = (),
-        reused: Collection[Key] = (),
         abandoned: Collection[Key] = (),
     ) -> Progress:
         """Wait for the workers, make `client` want `keys`, and compute only what the workers do not have.
@@ -289,40 +310,41 @@ class Adoption:
             The name of a Dask client. It need not be connected.
         graphs : sequence of GraphMessage or Graph
             The graphs that define `keys` and their inputs, in the order of their submission.
-        keys, finished, inactive, reused, abandoned : collection of Key
+        generations : mapping
+            The generations of the keys that no graph has submitted.
+        keys, finished, inactive, abandoned : collection of Key
             See `computemesh.protocol.failover.ClientState`.
         """
         scheduler, self._is_restart = self._scheduler, True
         finished, abandoned, active = set(finished), set(abandoned), set(keys).difference(inactive)
         self._pending_restores += 1
         try:
-            loaded = await offload(load_graphs, graphs)
+            loaded = await offload(drop_outdated, await offload(load_graphs, graphs), generations)
             tasks, owned = await offload(merge_graphs, loaded, keys)
-            reused = await offload(find_reused, loaded, tasks, owned, keys, reused)
+            known = await offload(find_generations, loaded, owned, generations)
             for key in [key for graph in loaded for key in graph.actors if key in finished]:
                 tasks.pop(key, None)  # A new instance would not have the actor's state.
+            referenced = {*keys, *tasks, *(dependency for task in tasks.values() for dependency in task.dependencies)}
+            known = {key: known[key] for key in known.keys() & referenced}
             await self.wait_for_workers()
-            await self._wait_for_data(client, tasks, active, abandoned)
+            await self._wait_for_data(client, tasks, active, abandoned, known)
         finally:
             self._pending_restores -= 1
 
-        epochs = {
-            key: graph.message.get(EPOCH_FIELD, 0) for graph, own in zip(loaded, owned, strict=True) for key in own
-        }
-        self._discard([key for key, epoch in epochs.items() if self._has_outdated_work(key, epoch)])
-        self._discard([*reused, *self._running.keys() & abandoned])
-        excluded = {*reused, *self._discard_shuffles(tasks, active)}
+        self._discard_attempts(abandoned)
+        # Without a generation, nothing shows that a result belongs to this use of its key.
+        self._discard_results(referenced.difference(known))
+        stale = self._discard_shuffles(tasks, active)
         needed = find_needed(tasks, active, self._is_available)
-        referenced = {*keys, *(dependency for task in tasks.values() for dependency in task.dependencies)}
         lost = {key: _explain_loss(key, key in abandoned) for key in referenced if not self._is_defined(tasks, key)}
         tasks |= {key: restore.make_placeholder(key, text) for key, text in lost.items()}
+        new, generation = tasks.keys() - scheduler.tasks.keys(), restore.next_run_id()
         self._restoring = True
         try:
             recommendations = self._create_tasks(client, loaded, tasks, owned)
             scheduler.client_desires_keys(keys, client)
-            self._restored.update((key, scheduler.tasks[key]) for key in tasks.keys() - excluded)
-            self._task_epochs.update((scheduler.tasks[key], epochs[key]) for key in epochs.keys() & tasks.keys())
-            self._discard(self._running.keys() & tasks.keys() - needed)
+            self.generations.assign({key: generation if key in stale else known.get(key, generation) for key in new})
+            self._discard_attempts(self._running.keys() & tasks.keys() - needed)
             running = self._attach_all(needed)
         finally:
             self._restoring = False
@@ -337,7 +359,7 @@ class Adoption:
         )
         lost_results = [key for key in finished & needed if scheduler.tasks[key].state != "erred"]
         scheduler.send_all({client: [{"op": "lost-data", "key": key} for key in lost_results]}, {})
-        return Progress(len(needed) - len(running), len(running))
+        return Progress(len(needed) - len(running), len(running), generation)
 
     def _is_available(self, key: Key) -> bool:
         return (ts := self._scheduler.tasks.get(key)) is not None and ts.state != "released"
@@ -346,9 +368,16 @@ class Adoption:
         return key in tasks or key in self._scheduler.tasks
 
     async def _wait_for_data(
-        self, client: str, tasks: Tasks, keys: Collection[Key], abandoned: Collection[Key]
+        self,
+        client: str,
+        tasks: Tasks,
+        keys: Collection[Key],
+        abandoned: Collection[Key],
+        generations: Mapping[Key, int],
     ) -> None:
+        """Claim the held results, and wait for the needed values that no graph defines."""
         start = time.monotonic()
+        self.claim(generations)
         while any(
             not self._is_defined(tasks, key) and key not in abandoned
             for key in find_needed(tasks, keys, self._is_available)
@@ -360,6 +389,7 @@ class Adoption:
             if time.monotonic() - start > (MAX_DATA_WAIT if is_late else MIN_DATA_WAIT):
                 return
             await asyncio.sleep(10 * POLL_INTERVAL)
+            self.claim(generations)
 
     def _discard_shuffles(self, tasks: Tasks, keys: Collection[Key]) -> set[Key]:
         """Discard and return the tasks that belong to a shuffle run of a previous scheduler."""
@@ -392,11 +422,12 @@ class Adoption:
         attached = set()
         for key in self._running.keys() & needed:
             ts = self._scheduler.tasks[key]
-            if all(dependency.state == "memory" for dependency in ts.dependencies):
+            is_ready = all(dependency.state == "memory" for dependency in ts.dependencies)
+            if is_ready and self._is_current(ts, self._running[key][1].run_id):
                 self._attach(ts, *self._running.pop(key))
                 attached.add(key)
             else:
-                self._discard([key])
+                self._discard_attempts([key])
         return attached
 
     def _start(self, keys: Iterable[Key]) -> None:
@@ -409,14 +440,24 @@ class Adoption:
     def before_scatter(self, who_has: Mapping[Key, Collection[str]]) -> None:
         """Replace a held value or the error of a lost one, when its key is scattered to these workers."""
         scheduler = self._scheduler
-        for key in filter(self._restored.__contains__, who_has):
-            ts = scheduler.tasks.get(key)
-            if ts is not None and restore.is_placeholder(ts):
+        for ws, held in self._results.items():
+            replaced = [held.pop(key).key for key in held.keys() & who_has.keys()]
+            restore.free_keys(scheduler, ws.address, [key for key in replaced if ws.address not in who_has[key]])
+        for ts in [scheduler.tasks[key] for key in who_has.keys() & scheduler.tasks.keys()]:
+            if restore.is_placeholder(ts):
                 restore.turn_into_data(ts)
-            elif ts is not None and not ts.waiters and ts.who_wants == {scheduler.clients.get(HOLDER)}:
-                for ws in [ws for ws in ts.who_has or () if ws.address not in who_has[key]]:
+            elif not ts.waiters and ts.who_wants == {scheduler.clients.get(HOLDER)}:
+                for ws in [ws for ws in ts.who_has or () if ws.address not in who_has[ts.key]]:
                     scheduler.remove_replica(ts, ws)
-                    restore.free_keys(scheduler, ws.address, [key])
+                    restore.free_keys(scheduler, ws.address, [ts.key])
+            else:
+                continue
+            self.generations.assign({ts.key: restore.next_run_id()})
+
+
+def _rank(attempt: RunningAttempt) -> tuple[bool, int]:
+    """Order the attempts for one key. The newest one is the most likely to be current."""
+    return not attempt.duplicate, attempt.run_id
 
 
 def _explain_loss(key: Key, is_abandoned: bool) -> str:

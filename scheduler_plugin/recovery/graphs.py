@@ -6,14 +6,13 @@ Submitting the graphs one by one would compute released inputs again, although o
 from __future__ import annotations
 
 import logging
-from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
 from typing import Any
 
 from dask.typing import Key
 
-from computemesh.protocol.failover import GraphMessage
+from computemesh.protocol.failover import GENERATIONS_FIELD, GraphGenerations, GraphMessage
 from computemesh.scheduler_plugin.compat import restore
 from computemesh.scheduler_plugin.compat.restore import Tasks
 
@@ -34,6 +33,12 @@ class Graph:
         actors = self.message.get("actors")
         keys: Collection[Key] = self.message["keys"] if actors is True else actors or ()
         return keys
+
+    @property
+    def generations(self) -> GraphGenerations | None:
+        """The generations of the tasks, or None if no scheduler has accepted the graph."""
+        fields = self.message.get(GENERATIONS_FIELD)
+        return None if fields is None else GraphGenerations(*fields)
 
 
 def load_graphs(messages: Iterable[GraphMessage | Graph]) -> list[Graph]:
@@ -87,28 +92,36 @@ def _find_live(graphs: Sequence[Graph], keys: Iterable[Key]) -> list[set[Key]]:
     return live
 
 
-def find_reused(
-    graphs: Sequence[Graph], tasks: Tasks, owned: Sequence[list[Key]], wanted: Iterable[Key], outputs: Iterable[Key]
-) -> set[Key]:
-    """Return the keys under which a worker may have the work of a released graph.
+def drop_outdated(graphs: Iterable[Graph], values: Mapping[Key, int | None]) -> list[Graph]:
+    """Remove the definitions of the keys that were used again without a graph, for example for scattered data."""
+    current = []
+    for graph in graphs:
+        known = graph.generations
+        outdated = {
+            key
+            for key in graph.tasks.keys() & values.keys()
+            if known is not None and ((generation := values[key]) is None or known.get(key) < generation)
+        }
+        tasks = {key: task for key, task in graph.tasks.items() if key not in outdated} if outdated else graph.tasks
+        current.append(replace(graph, tasks=tasks))
+    return current
 
-    `tasks` and `owned` are from `merge_graphs` for `wanted`. `outputs` were submitted again right after their release.
+
+def find_generations(
+    graphs: Sequence[Graph], owned: Sequence[Collection[Key]], values: Mapping[Key, int | None]
+) -> dict[Key, int]:
+    """Return the known generations of the tasks and their inputs. `owned` is from `merge_graphs`.
+
+    The tasks of a graph that no scheduler has accepted have none, because their keys may have had another use.
     """
-    reused, redefined = set(outputs), set[Key]()
-    for graph, keys, live in zip(graphs, owned, _find_live(graphs, wanted), strict=True):
-        if roots := reused.intersection(graph.message["keys"]):
-            reused |= find_needed(graph.tasks, roots).intersection(keys)
-        shared = (key for key in graph.tasks if key not in live and key in tasks)
-        redefined.update(key for key in shared if tasks[key] != graph.tasks[key])
-    dependents = defaultdict(list)
-    for key, task in tasks.items() if redefined else ():
-        for dependency in task.dependencies:
-            dependents[dependency].append(key)
-    pending = list(redefined)
-    while pending:
-        reused.add(key := pending.pop())
-        pending += dependents.pop(key, ())
-    return reused
+    generations = {key: generation for key, generation in values.items() if generation is not None}
+    defined = {key for keys in owned for key in keys}
+    for graph, keys in zip(graphs, owned, strict=True):
+        if (known := graph.generations) is not None:
+            inputs = {dependency for key in keys for dependency in graph.tasks[key].dependencies}
+            generations.update((key, known.older[key]) for key in inputs & known.older.keys() if key not in defined)
+            generations.update((key, known.get(key)) for key in keys)
+    return generations
 
 
 def find_needed(tasks: Tasks, keys: Iterable[Key], is_available: Callable[[Key], bool] = lambda key: False) -> set[Key]:

@@ -120,10 +120,10 @@ async def serve(
     """
     install_steady_clock()
     ignore_python_patch_version()
-    use_unique_run_ids()
     add_package_directory(directory / "packages")
     link = DriverLink(link_socket)
     configuration = await link.open()
+    use_unique_run_ids(configuration.previous_starts)
     settings = ClusterSettings(directory, link, configuration)
     link.configured.connect(settings.update)
     plugin = MeshPlugin(monitor_workers=False, user=configuration.user)

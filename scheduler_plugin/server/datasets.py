@@ -23,8 +23,10 @@ from computemesh import config
 from computemesh.exceptions import RequestRejectedError, SerializationError
 from computemesh.protocol.cluster_storage import EndReason, StoredEntry
 from computemesh.protocol.dask_extensions import CHECK_STORAGE_OP, NOTE_RELEASES_OP, RECALL_OP
+from computemesh.protocol.failover import GENERATIONS_FIELD, GraphGenerations
 from computemesh.scheduler_plugin.compat.adapter import SchedulerAdapter
 from computemesh.scheduler_plugin.compat.datasets import StoredGraph, clear_failures, extract_graph, hold_or_fail
+from computemesh.scheduler_plugin.compat.restore import next_run_id
 from computemesh.scheduler_plugin.diagnostics.named_jobs import cancel_named_job, describe_named_jobs
 from computemesh.scheduler_plugin.recovery.adoption import Adoption
 from computemesh.scheduler_plugin.recovery.graphs import Graph
@@ -173,12 +175,15 @@ class DurableDatasets:
     ) -> None:
         new = []
         for name, own_keys, own_data in zip(names, keys, data, strict=True):
-            graph = extract_graph(self._scheduler, own_keys)
+            graph = extract_graph(self._scheduler, own_keys, self._adoption.generations.get)
+            generations = self._adoption.generations.get_by_key(own_keys)
             try:
                 frames = await asyncio.to_thread(serialize, graph)
             except Exception as error:
                 raise SerializationError(f"Cannot store the graph of {name!r}: {error}") from None
-            new.append((Dataset("", DatasetStatus(0, is_batch=is_batch), name, own_keys, own_data), frames))
+            new.append(
+                (Dataset("", DatasetStatus(0, is_batch=is_batch), name, own_keys, own_data, generations), frames)
+            )
 
         async def publish() -> None:
             for name in names:
@@ -452,7 +457,10 @@ class DurableDatasets:
 
     def _fail(self, dataset: Dataset, problem: str) -> list[Key]:
         text = f"The scheduler was restarted, and {dataset.label} was not resumed, because {problem}"
-        return hold_or_fail(self._scheduler, dataset.wanted, dataset.client, text) if self._is_current(dataset) else []
+        if not self._is_current(dataset):
+            return []
+        self._adoption.claim(dataset.generations)
+        return hold_or_fail(self._scheduler, dataset.wanted, dataset.client, text)
 
     def _is_current(self, dataset: Dataset) -> bool:
         return self._datasets.get(dataset.client) is dataset
@@ -469,9 +477,15 @@ class DurableDatasets:
         graph: StoredGraph = await asyncio.to_thread(deserialize, data)
         if not self._is_current(dataset):
             return
-        message = {"keys": dataset.wanted, "span_metadata": {"collections": []}, "internal_priority": graph.order}
+        message = {
+            "keys": dataset.wanted,
+            "span_metadata": {"collections": []},
+            "internal_priority": graph.order,
+            GENERATIONS_FIELD: GraphGenerations(next_run_id(), graph.generations),
+        }
         retried = clear_failures(self._scheduler, graph.tasks.keys() & failed)
-        await self._adoption.restore(dataset.client, [Graph(message, graph.tasks, graph.annotations)], dataset.wanted)
+        graphs = [Graph(message, graph.tasks, graph.annotations)]
+        await self._adoption.restore(dataset.client, graphs, dataset.wanted, dataset.generations)
         if not self._is_current(dataset):
             if dataset.client not in self._datasets:
                 self._scheduler.client_releases_keys(dataset.keys, dataset.client)

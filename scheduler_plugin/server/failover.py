@@ -22,12 +22,16 @@ from distributed.scheduler import WorkerState
 from computemesh import config
 from computemesh.exceptions import SchedulerRestartedError
 from computemesh.protocol.failover import (
+    ACCEPT_OP,
     ANNOUNCE_OP,
     DESCRIBE_OP,
+    GENERATIONS_OP,
     INVENTORY_KEY,
+    NUMBER_FIELD,
     PROBE_OP,
     RESTORE_OP,
     ClientState,
+    GraphGenerations,
     Inventory,
     ObjectName,
 )
@@ -55,7 +59,9 @@ class SchedulerFailover(SchedulerPlugin):
     def __init__(self, adapter: SchedulerAdapter, adoption: Adoption) -> None:
         self._adapter, self._scheduler, self._adoption = adapter, adapter.scheduler, adoption
         self._deadline = time.monotonic() + config.get_seconds("clusters.client-grace-period")
-        self._epoch = time.time_ns() // 1000  # Later than the epochs of previous schedulers.
+        self._generations = adoption.generations
+        self._graph_numbers: dict[str, int] = {}
+        """The number of the graph that each client is submitting."""
         self._clients: set[str] = set()
         self._absent_clients: set[str] = set()
         self._returned_clients: set[str] = set()
@@ -66,7 +72,9 @@ class SchedulerFailover(SchedulerPlugin):
         self._kept_plugins: dict[str, Collection[str]] = {}
         adoption.awaits_clients = lambda: bool(self._get_absent_clients())
         adoption.inventory_received.connect(self._read_inventory)
-        adapter.add_handlers({DESCRIBE_OP: self._describe})
+        adapter.add_handlers({DESCRIBE_OP: self._describe, GENERATIONS_OP: self._generations.get_by_key})
+        adapter.wrap_graph_handler(self._submit_graph)
+        self._generations.graph_added.connect(self._accept_graph)
         adapter.add_handlers({RESTORE_OP: self._restore, PROBE_OP: self._probe}, stream=True)
         for prefix, kind in _KINDS.items():
             adapter.wrap_handlers(prefix, partial(self._use_object, kind))
@@ -79,15 +87,7 @@ class SchedulerFailover(SchedulerPlugin):
 
     def _announce(self, names: Iterable[ObjectName], workers: Iterable[str], clients: Iterable[str]) -> None:
         known = [*self._clients, *self._get_absent_clients()]
-        announcement = [
-            {
-                "op": ANNOUNCE_OP,
-                "id": self._scheduler.id,
-                "clients": known,
-                "names": list(names),
-                "epoch": self._epoch,
-            }
-        ]
+        announcement = [{"op": ANNOUNCE_OP, "id": self._scheduler.id, "clients": known, "names": list(names)}]
         # Dask closes a worker that receives an unknown operation, and a worker may run an older version.
         states = self._scheduler.workers
         recipients = [address for address in workers if INVENTORY_KEY in (states[address].extra or {})]
@@ -154,12 +154,22 @@ class SchedulerFailover(SchedulerPlugin):
         elif self._events:
             self._events.clear()
 
-    def _probe(self, client: str, number: int, keys: Collection[Key]) -> None:
+    async def _submit_graph(self, message: dict[str, Any], submit: Callable[..., Awaitable[None]]) -> None:
+        client = message["client"]
+        if NUMBER_FIELD in message:
+            self._graph_numbers[client] = message.pop(NUMBER_FIELD)
+        await submit(**message)
+        if client in self._graph_numbers:  # Dask has rejected the graph.
+            self._generations.add_graph(client, ())
+
+    def _accept_graph(self, client: str, generations: GraphGenerations) -> None:
+        if (number := self._graph_numbers.pop(client, None)) is not None:
+            self._scheduler.client_send(client, {"op": ACCEPT_OP, "number": number, "generations": tuple(generations)})
+
+    def _probe(self, client: str, number: int, keys: Collection[Key], values: Collection[Key]) -> None:
         forgotten = [key for key in keys if key not in self._scheduler.tasks]
-        if keys and client in self._clients:
-            self._epoch += 1
-            self._announce((), self._scheduler.workers, ())
-        reply = {"op": PROBE_OP, "number": number, "forgotten": forgotten, "epoch": self._epoch}
+        generations = self._generations.get_by_key(values)
+        reply = {"op": PROBE_OP, "number": number, "forgotten": forgotten, "generations": generations}
         self._scheduler.client_send(client, reply)
 
     async def _restore(self, client: str, state: ClientState) -> None:
@@ -175,21 +185,20 @@ class SchedulerFailover(SchedulerPlugin):
                 await self._repeat(operation, arguments)
             except Exception:  # A plugin is user code.
                 logger.exception("Cannot repeat the call %s of client %s", operation, client)
-        progress = await self._adoption.restore(
+        remaining, running, generation = await self._adoption.restore(
             client,
             state["graphs"],
             state["keys"],
+            state["generations"],
             finished=state["finished"],
             inactive=state["inactive"],
-            reused=state["reused"],
             abandoned=state["abandoned"],
         )
         self._absent_clients.discard(client)
         self._returned_clients.add(client)
-        logger.info("Restored client %s with %d tasks to start and %d running tasks", client, *progress)
-        scheduler.client_send(
-            client, {"op": RESTORE_OP, "remaining": sum(progress), "is_busy": self._adapter.has_processing_tasks()}
-        )
+        logger.info("Restored client %s with %d tasks to start and %d running tasks", client, remaining, running)
+        reply = {"op": RESTORE_OP, "remaining": remaining + running, "generation": generation}
+        scheduler.client_send(client, {**reply, "is_busy": self._adapter.has_processing_tasks()})
 
     async def _repeat(self, operation: str, arguments: Mapping[str, Any]) -> None:
         scheduler, name = self._scheduler, arguments.get("name", "")

@@ -64,6 +64,8 @@ class Dataset:
     name: Key
     keys: Sequence[Key]
     data: object
+    generations: Mapping[Key, int]
+    """The generations of `keys`, with which a new scheduler adopts their results without loading the graph."""
     cancelled: set[Key] = field(default_factory=set)
     description: Blocks = ()
     graph: Blocks = ()
@@ -85,11 +87,11 @@ class Dataset:
         return [key for key in self.keys if key not in self.cancelled]
 
     def serialize_description(self) -> list[memoryview]:
-        """Return the frames of the name, keys and data."""
+        """Return the frames of the name, keys, data and generations."""
         data = self.data
         if isinstance(data, Serialized):
             data = Serialized(data.header, [pickle.PickleBuffer(frame) for frame in data.frames])
-        return serialize((self.name, self.keys, data))
+        return serialize((self.name, self.keys, data, self.generations))
 
     async def build_entry(self, storage: StorageClient) -> StoredEntry:
         """Upload the cancelled keys and return the entry. The description and the graph must have been uploaded."""
@@ -103,9 +105,10 @@ class Dataset:
         """Read a dataset without its graph, so that no user code runs."""
         status = msgspec.msgpack.decode(entry.value, type=DatasetStatus)
         start, end = status.description_blocks, status.description_blocks + status.graph_blocks
-        name, keys, data = deserialize(await storage.read(entry.blocks[:start]))
+        name, keys, data, generations = deserialize(await storage.read(entry.blocks[:start]))
         cancelled = deserialize(await storage.read(entry.blocks[end:])) if entry.blocks[end:] else set()
-        return cls(entry_name, status, name, keys, data, cancelled, entry.blocks[:start], entry.blocks[start:end])
+        description, graph = entry.blocks[:start], entry.blocks[start:end]
+        return cls(entry_name, status, name, keys, data, generations, cancelled, description, graph)
 
 
 async def upload_files(storage: StorageClient, staging: StagingArea, stored: Packs) -> tuple[StoredEntry, Packs]:

@@ -6,6 +6,7 @@ import os
 import signal
 import subprocess
 import sys
+import threading
 import uuid
 from collections import Counter
 from collections.abc import Iterator
@@ -21,6 +22,7 @@ import pytest
 from distributed import (
     Client,
     Event,
+    Future,
     Lock,
     MultiLock,
     Queue,
@@ -256,20 +258,99 @@ def test_late_worker_is_adopted(shared_cluster, client):
     assert set(steps.get_counts().values()) == {1}
 
 
+def miss_release(mesh: MeshHarness, client: Client, futures: list[Future]) -> None:
+    """Release futures without notifying their suspended worker, which only the killed scheduler knows."""
+    keys = {future.key for future in futures}
+    kill(mesh.scheduler_process())
+    wait_for_restore(client)
+    futures.clear()
+    wait_for(lambda: not client.run_on_scheduler(lambda dask_scheduler: keys & set(dask_scheduler.tasks)), "a release")
+
+
 @e2e
-def test_late_worker_has_outdated_result(shared_cluster, client):
-    value = client.submit(abs, -1, key="value", workers=["desk"])
-    assert value.result(TIMEOUT) == 1
-    journal = client.scheduler_comm.journal
+@pytest.mark.parametrize("submitter", ["same client", "other client", "dataset"])
+def test_outdated_work_is_not_adopted(shared_cluster, client, submitter):
+    steps = Steps(shared_cluster)
+
+    def submit(client: Client, value: int) -> list[Future]:
+        source = dask.delayed(abs)(value, dask_key_name="input")
+        running = dask.delayed(steps.run)(f"running{value}", source, block=True, dask_key_name="running")
+        output = dask.delayed(sum)([source, running], dask_key_name="output")
+        return client.compute([running, output], optimize_graph=False, workers=["desk"])
+
+    futures = submit(client, 1)
+    steps.wait_for("running1")
+    with shared_cluster.dask_client() as other:
+        with suspend_worker(shared_cluster, "desk"):
+            miss_release(shared_cluster, client, futures)
+            futures = submit(client if submitter == "same client" else other, 10)
+            if submitter == "dataset":
+                other.publish_dataset(job=futures)
+                other.close()
+            kill(shared_cluster.scheduler_process())
+        steps.release()
+        if submitter == "dataset":
+            futures = client.get_dataset("job")
+        assert [future.result(TIMEOUT) for future in futures] == [11, 21]
+
+
+@e2e
+def test_outdated_value_after_second_crash(shared_cluster, client):
+    """The second scheduler receives the outdated value, and crashes while it waits for the value's client."""
+    futures = list(client.scatter({"value": 1}, workers=["desk"]).values())
     with suspend_worker(shared_cluster, "desk"):
         kill(shared_cluster.scheduler_process())
         wait_for_restore(client)
-        del value
-        wait_for(lambda: not len(journal), "the release")
-        value = client.submit(abs, -2, key="value", workers=["desk"])
-        wait_for(lambda: len(journal) and journal.is_confirmed, "the second graph to arrive")
+        futures.clear()
+        wait_for(lambda: not client.scheduler_comm.journal.get_values(), "the release")
+        value = client.scatter({"value": 2}, workers=["rack"])["value"]
+        client.loop.add_callback((asleep := threading.Event()).wait, TIMEOUT)
         kill(shared_cluster.scheduler_process())
-    assert value.result(TIMEOUT) == 2
+    try:
+        with shared_cluster.dask_client() as other:
+            other.wait_for_workers(2, TIMEOUT)
+            kill(shared_cluster.scheduler_process())
+            other.wait_for_workers(2, TIMEOUT)
+    finally:
+        asleep.set()
+    copies = [client.submit(abs, value, workers=[node], pure=False) for node in ("desk", "rack")]
+    assert client.gather(copies) == [2, 2]
+
+
+@e2e
+def test_copies_and_shared_work_are_adopted(shared_cluster, client):
+    steps = Steps(shared_cluster)
+    copied = client.submit(steps.run, "copied", workers=["desk"], allow_other_workers=True)
+    scattered = client.scatter(5, workers=["desk"])
+    with shared_cluster.dask_client() as other:
+        Queue("handover", other).put(other.submit(steps.run, "foreign", workers=["rack"]))
+        foreign = Queue("handover", client).get()
+        wait(foreign, TIMEOUT)
+    shared, names = dask.delayed(steps.run)("shared"), {"first", "second"}
+    first, second = (dask.delayed(steps.run)(name, shared, copied, scattered, block=True) for name in names)
+    first, second = (client.compute(task, optimize_graph=False, workers=["rack"]) for task in (first, second))
+    wait_for(lambda: steps.get_counts().keys() & names, "the inputs to reach rack")
+    del first
+    wait_for(lambda: client.scheduler_comm.journal.get_values().get(foreign.key), "the generation of the future")
+    kill(shared_cluster.scheduler_process(), shared_cluster.worker_process("desk"))
+    steps.release()
+    assert client.gather([copied, scattered, second, foreign]) == [1, 5, 8, 1]
+    assert [steps.get_counts()[name] for name in ("copied", "shared", "foreign")] == [1, 1, 1]
+
+
+@e2e
+def test_cancelled_dependent_is_redefined(shared_cluster, client):
+    steps = Steps(shared_cluster)
+    source = client.submit(steps.run, "source", block=True, workers=["rack"])
+    cancelled = client.submit(abs, source, key="value")
+    source.cancel()
+    wait_for(cancelled.cancelled, "the cancellation")
+    value = client.get({"value": (abs, -7)}, "value", sync=False, workers=["desk"])
+    wait_for(lambda: value.status == "finished", "the second task")
+    kill(shared_cluster.scheduler_process(), shared_cluster.worker_process("desk"))
+    steps.release()
+    wait_for_restore(client)
+    assert value.result(TIMEOUT) == 7
 
 
 def submit_from_task(steps: Steps) -> int:

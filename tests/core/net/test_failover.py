@@ -7,16 +7,16 @@ from distributed.protocol import Serialized
 
 from computemesh.net.failover import IDLE_UPTIME, STABLE_UPTIME, CrashCounter
 from computemesh.net.journal import GraphJournal
-from computemesh.protocol.failover import EPOCH_FIELD
+from computemesh.protocol.failover import GENERATIONS_FIELD, GraphGenerations
 
 
 def submit(journal: GraphJournal, *keys: str, frame: bytes | bytearray = b"") -> None:
     journal.add_graph({"keys": set(keys), "expr_ser": Serialized({}, [frame])})
 
 
-def probe(journal: GraphJournal, known: str = "", epoch: int = 0) -> None:
-    number, keys = journal.start_probe()
-    journal.confirm(number, [key for key in keys if key not in known], epoch)
+def probe(journal: GraphJournal, known: str = "", generation: int = 0) -> None:
+    number, keys, values = journal.start_probe()
+    journal.confirm(number, [key for key in keys if key not in known], dict.fromkeys(values, generation))
 
 
 def test_graph_is_kept_while_scheduler_knows_an_output():
@@ -33,31 +33,60 @@ def test_old_probe_does_not_forget_new_graph():
     journal = GraphJournal()
     submit(journal, "a")
     journal.release("a")
-    number, keys = journal.start_probe()
+    number, keys, _ = journal.start_probe()
     submit(journal, "a", frame=b"new")
     journal.release("a")
-    journal.confirm(number, keys, 0)
+    journal.confirm(number, keys, {})
     assert [graph["expr_ser"].frames for graph in journal.get_graphs()] == [[b"new"]]
 
 
-def test_key_is_reused_until_confirmed():
-    journal = GraphJournal()
-    submit(journal, "a", "b")
-    journal.release("a")
-    submit(journal, "a", "b")
-    assert journal.get_reused() == ["a"]
-    probe(journal)
-    assert journal.get_reused() == []
+def get_generations(journal: GraphJournal) -> list[object]:
+    return [graph[GENERATIONS_FIELD] for graph in journal.get_graphs()]
 
 
-def test_graph_has_epoch_after_release_of_its_keys():
+def test_late_acceptance_does_not_apply_to_reused_key():
     journal = GraphJournal()
-    probe(journal, epoch=1)
-    submit(journal, "a", "b")
+    submit(journal, "a")
     journal.release("a")
     submit(journal, "a")
-    probe(journal, known="a", epoch=2)
-    assert [graph[EPOCH_FIELD] for graph in journal.get_graphs()] == [1, 2]
+    journal.accept(1, GraphGenerations(5, {}))
+    assert get_generations(journal) == [None]
+
+
+def test_restore_accepts_only_restored_graphs():
+    journal = GraphJournal()
+    for key in "abc":
+        submit(journal, key)
+    journal.accept(1, GraphGenerations(5, {"x": 1}))
+    journal.accept_restored(2, 9)
+    assert get_generations(journal) == [(5, {"x": 1}), (9, {}), None]
+
+
+def test_value_replaces_only_released_graph():
+    journal = GraphJournal()
+    submit(journal, "a", "b")
+    journal.release("a")
+    journal.add_values("ab")
+    probe(journal, known="a", generation=7)
+    assert ([graph["keys"] for graph in journal.get_graphs()], journal.get_values()) == ([["b"]], {"a": 7})
+
+
+def test_old_probe_does_not_describe_new_value():
+    journal = GraphJournal()
+    journal.add_values("a")
+    number, _, _ = journal.start_probe()
+    journal.release("a")
+    journal.add_values("a")
+    journal.confirm(number, [], {"a": 1})
+    assert journal.get_values() == {"a": None}
+
+
+def test_abandoned_keys_keep_their_generation():
+    journal = GraphJournal()
+    submit(journal, "a", "b")
+    journal.accept(1, GraphGenerations(5, {"b": 2}))
+    journal.abandon("a", unconfirmed_only=False)
+    assert (journal.get_graphs(), journal.get_values()) == ([], {"a": 5, "b": 2})
 
 
 def test_frames_are_copied():

@@ -4,12 +4,20 @@ from __future__ import annotations
 
 from dask._task_spec import Alias, Task, TaskRef
 
-from computemesh.scheduler_plugin.recovery.graphs import Graph, find_needed, find_reused, find_shuffles, merge_graphs
+from computemesh.protocol.failover import GENERATIONS_FIELD
+from computemesh.scheduler_plugin.recovery.graphs import (
+    Graph,
+    drop_outdated,
+    find_generations,
+    find_needed,
+    find_shuffles,
+    merge_graphs,
+)
 
 
-def make_graph(outputs: str, **dependencies: str) -> Graph:
+def make_graph(outputs: str, generations: tuple[int, dict[str, int]] | None = None, **dependencies: str) -> Graph:
     tasks = {key: Task(key, max, *map(TaskRef, inputs)) for key, inputs in dependencies.items()}
-    return Graph({"keys": list(outputs)}, tasks, {})
+    return Graph({"keys": list(outputs), GENERATIONS_FIELD: generations}, tasks, {})
 
 
 def test_merge_drops_unrelated_tasks():
@@ -29,14 +37,19 @@ def test_released_definition_does_not_count():
     assert merge_graphs(graphs, "kc")[0]["a"] is graphs[1].tasks["a"]
 
 
-def test_redefined_key_and_its_dependents_are_reused():
-    graphs = [make_graph("b", a="", m="a", u="", b="mu"), make_graph("c", a="s", m="a", u="", c="mu")]
-    assert find_reused(graphs, *merge_graphs(graphs, "c"), "c", "") == set("amc")
+def test_generation_comes_from_defining_graph():
+    graphs = [make_graph("b", (1, {}), a="", b="a"), make_graph("c", (5, {"u": 2, "s": 3}), a="s", u="", c="au")]
+    assert find_generations(graphs, merge_graphs(graphs, "c")[1], {}) == {"a": 5, "c": 5, "u": 2, "s": 3}
 
 
-def test_inputs_of_reused_output_are_reused():
-    graphs = [make_graph("x", x=""), make_graph("c", a="x", c="a")]
-    assert find_reused(graphs, *merge_graphs(graphs, "c"), "c", "c") == set("ac")
+def test_unaccepted_graph_has_no_generations():
+    graphs = [make_graph("x", (1, {}), x=""), make_graph("c", a="sx", c="a")]
+    assert find_generations(graphs, merge_graphs(graphs, "c")[1], {"s": 2, "t": None}) == {"x": 1, "s": 2}
+
+
+def test_later_value_replaces_definition():
+    (graph,) = drop_outdated([make_graph("d", (5, {}), a="", b="", c="", d="")], {"a": 6, "b": 5, "c": None})
+    assert set(graph.tasks) == set("bd")
 
 
 def test_inputs_of_available_keys_are_not_needed():

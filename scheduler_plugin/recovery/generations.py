@@ -1,0 +1,64 @@
+"""Tells the work for a task from the work for an earlier task with the same key.
+
+Users reuse keys, and a worker that was disconnected may have missed the release of a key. The scheduler's counter of
+run IDs serves as a logical clock. A task's *generation* is the counter's value when the task was created. Each attempt
+of the task has a higher run ID, and each attempt of an earlier task with this key has a lower one.
+
+Workers know the run IDs of their work. Clients and stored datasets keep the generations.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from weakref import WeakKeyDictionary
+
+from dask.typing import Key
+from distributed.scheduler import TaskState, WorkerState
+
+from computemesh.protocol.failover import INVENTORY_KEY, LABEL_OP, GraphGenerations
+from computemesh.scheduler_plugin.compat.adapter import SchedulerAdapter
+from computemesh.scheduler_plugin.compat.restore import next_run_id
+from computemesh.scheduler_plugin.hooks import Hook
+
+
+class Generations:
+    """Records the generation of each task."""
+
+    def __init__(self, adapter: SchedulerAdapter) -> None:
+        self._scheduler = adapter.scheduler
+        self._first_run_id = next_run_id()
+        self._by_task: WeakKeyDictionary[TaskState, int] = WeakKeyDictionary()
+        self.graph_added: Hook[str, GraphGenerations] = Hook()
+        """Called with the client and the generations of each graph."""
+
+    def add_graph(self, client: str, keys: Iterable[Key]) -> None:
+        """Give the new tasks of a graph their generation, before any of them starts. `keys` includes its inputs."""
+        generation, tasks, record = next_run_id(), self._scheduler.tasks, self._by_task.setdefault
+        older = {key: known for key in keys if (known := record(tasks[key], generation)) != generation}
+        self.graph_added(client, GraphGenerations(generation, older))
+
+    def assign(self, generations: Mapping[Key, int]) -> None:
+        """Set the generations of tasks, for example to those that they had on a previous scheduler."""
+        tasks = self._scheduler.tasks
+        self._by_task.update((tasks[key], generation) for key, generation in generations.items())
+
+    def get(self, ts: TaskState) -> int:
+        """Return the generation of a task. Scattered data has no graph, and gets it at the first call."""
+        if ts not in self._by_task:
+            self._by_task[ts] = next_run_id()
+        return self._by_task[ts]
+
+    def get_by_key(self, keys: Iterable[Key]) -> dict[Key, int]:
+        """Return the generations of those keys that the scheduler knows."""
+        return {ts.key: self.get(ts) for ts in map(self._scheduler.tasks.get, keys) if ts is not None}
+
+    def is_current(self, run_id: int, generation: int) -> bool:
+        """Return whether work from a previous scheduler belongs to a task of this generation."""
+        # After `mesh restore`, the counter can be behind that of a previous scheduler. The order then proves nothing.
+        return generation <= run_id < self._first_run_id
+
+    def label_replica(self, ts: TaskState, ws: WorkerState) -> None:
+        """Give a copied or scattered value its generation as a run ID, because the worker has run no attempt."""
+        # Dask closes a worker that receives an unknown operation.
+        if INVENTORY_KEY in (ws.extra or {}):
+            self._scheduler.worker_send(ws.address, {"op": LABEL_OP, "key": ts.key, "run_id": self.get(ts)})
