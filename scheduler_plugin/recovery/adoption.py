@@ -95,6 +95,8 @@ class Adoption:
         """Whether a client of the previous scheduler may still return."""
         self.awaits_datasets: Callable[[], bool] = bool
         """Whether the published datasets of the previous scheduler are still being restored."""
+        self.keys_defined: Hook[Collection[Key]] = Hook()
+        """Called with the keys of each graph that is not a restored one, before Dask creates its tasks."""
         self.inventory_received: Hook[WorkerState, Inventory] = Hook()
         self.process_attached: Hook[Key, int, str, str] = Hook()
         """Called with the key, run ID, process name and worker address of an adopted task that can migrate."""
@@ -251,8 +253,10 @@ class Adoption:
 
     def before_new_tasks(self, keys: Collection[Key]) -> None:
         """Discard the held work for the keys that a new graph defines."""
-        if not self._restoring and self._has_work:
-            self._discard(keys)
+        if not self._restoring:
+            self.keys_defined(keys)
+            if self._has_work:
+                self._discard(keys)
 
     def claim(self, generations: Mapping[Key, int]) -> None:
         """Add the held results of these generations to Dask's state. Discard the other held results for these keys."""

@@ -141,6 +141,7 @@ async def serve(
             plugin.adapter, link.storage, scheduler.workspace.staging, variables, plugin.recovery.adoption
         )
         batches = FireAndForgetBatches(plugin.adapter, datasets, plugin.allocation.reporter.set_detached_tasks)
+        plugin.recovery.adoption.keys_defined.connect(batches.release_reused)
         link.handlers |= {"named-jobs": datasets.describe_jobs, "cancel-named-job": datasets.cancel_job}
         if configuration.previous_starts:
             scheduler.workspace.expect_clients(lambda: plugin.recovery.adoption.holding)

@@ -103,6 +103,21 @@ class FireAndForgetBatches:
                     await self._wake.wait()
             self._wake.clear()
 
+    def release_reused(self, keys: Collection[Key]) -> None:
+        """Release the ended tasks that keep these keys in use. Otherwise a new graph would get their old results."""
+        tasks = self._scheduler.tasks
+        owners = [HOLDER, *(batch.client for batch in self._datasets.batches)]
+        if len(owners) == 1 and not self._scheduler.clients[HOLDER].wants_what:
+            return
+        pending, ended = [tasks[key] for key in keys if key in tasks], set()
+        while pending:
+            if (ts := pending.pop()) not in ended and self._has_ended(ts.key):
+                ended.add(ts)
+                pending += ts.dependents
+        for owner in owners:
+            if released := [ts.key for ts in ended & self._scheduler.clients[owner].wants_what]:
+                self._scheduler.client_releases_keys(released, owner)
+
     def _has_ended(self, key: Key) -> bool:
         return (ts := self._scheduler.tasks.get(key)) is None or ts.state in ("memory", "erred", "released")
 

@@ -153,6 +153,25 @@ def test_connected_client_repeats_nothing(harness, gate, start):
     finish(process)
 
 
+def test_key_of_ended_task_can_be_reused(harness, gate, start):
+    process = start(
+        """
+        first = client.submit(step, 0, key="reused")
+        distributed.fire_and_forget(first)
+        pause()
+        first.result()
+        del first
+        client.run_on_scheduler(int)  # The client has sent the release when this returns.
+        assert client.submit(step, 1, key="reused").result() == 1
+        """
+    )
+    wait_for_pause(process)
+    wait_for(lambda: count_batches(harness), "the batch")
+    print(file=process.stdin, flush=True)
+    gate.open()
+    finish(process)
+
+
 def test_tasks_of_kernel_and_task_survive(harness, gate, run):
     run(
         """
