@@ -20,7 +20,7 @@ from computemesh.driver.clusters.limits import find_violations
 from computemesh.driver.clusters.process import SchedulerProcess, SchedulerSockets, read_lines
 from computemesh.driver.clusters.sandboxes import SchedulerSandboxes
 from computemesh.environments.builder import EnvironmentBuilder, PreparedEnvironment
-from computemesh.exceptions import DriverUnreachableError
+from computemesh.exceptions import ComputeMeshError, DriverUnreachableError
 from computemesh.models.environment import EnvironmentSpec
 
 logger = logging.getLogger(__name__)
@@ -60,7 +60,10 @@ class SchedulerHost(Protocol):
         """Return the sockets through which this process reaches the scheduler during `run`."""
 
     async def prepare(self, cluster: str, user: str, environment: EnvironmentSpec, on_progress: LineHandler) -> None:
-        """Build a scheduler's environment, or install added packages. Raise `EnvironmentBuildError` on failure."""
+        """Build a scheduler's environment, or install added packages. Raise `EnvironmentBuildError` on failure.
+
+        The environment of an adopted scheduler is needed only for its successor, and is built in the background.
+        """
 
     async def run(self, cluster: str, on_running: Callable[[], None], on_log: LineHandler) -> SchedulerExit:
         """Adopt or start the scheduler of a prepared cluster, and wait until it exits. Cancelling leaves it running.
@@ -130,6 +133,8 @@ class LocalHost:
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._environments: dict[str, tuple[str, PreparedEnvironment]] = {}
         self._launches: dict[str, _Launch] = {}
+        self._rebuilds: dict[str, tuple[EnvironmentSpec, asyncio.Task[None]]] = {}
+        """The builds of the environments of adopted schedulers."""
         self._removals: dict[str, asyncio.Task[None]] = {}
 
     def list_clusters(self) -> list[str]:
@@ -158,13 +163,31 @@ class LocalHost:
         """See `SchedulerHost.prepare`."""
         if (removal := self._removals.get(cluster)) is not None:
             await asyncio.wait({removal})
+        if cluster in self._launches and cluster not in self._environments:
+            # After an upgrade, this can be a full build. The running scheduler must not wait for its driver meanwhile.
+            if cluster not in self._rebuilds:
+                self._rebuilds[cluster] = environment, asyncio.create_task(self._rebuild(cluster, user, environment))
+            if self._rebuilds[cluster][0] == environment:
+                return
         self._environments[cluster] = user, await self._builder.prepare(user, cluster, environment, on_progress)
+
+    async def _rebuild(self, cluster: str, user: str, environment: EnvironmentSpec) -> None:
+        try:
+            self._environments[cluster] = user, await self._builder.prepare(user, cluster, environment, logger.debug)
+        except (ComputeMeshError, OSError) as error:  # The next start of the scheduler tries again.
+            logger.warning("Cannot build the environment for the next scheduler of cluster %s: %s", cluster, error)
+
+    async def _cancel_rebuild(self, cluster: str) -> None:
+        if cluster in self._rebuilds:
+            _, task = self._rebuilds.pop(cluster)
+            task.cancel()
+            await asyncio.wait({task})
 
     async def run(self, cluster: str, on_running: Callable[[], None], on_log: LineHandler) -> SchedulerExit:
         """See `SchedulerHost.run`."""
-        if cluster in self._removals or cluster not in self._environments:
-            raise HostUnreachableError(f"Cluster {cluster} is not prepared on this driver.")
         adopted = cluster in self._launches
+        if cluster in self._removals or not (adopted or cluster in self._environments):
+            raise HostUnreachableError(f"Cluster {cluster} is not prepared on this driver.")
         launch = self._launches[cluster] = self._launches[cluster] if adopted else self._start(cluster)
         launch.on_log = on_log
         try:
@@ -211,6 +234,8 @@ class LocalHost:
         await asyncio.gather(*self._removals.values(), return_exceptions=True)
         for launch in self._launches.values():
             launch.exit.cancel()
+        for cluster in list(self._rebuilds):
+            await self._cancel_rebuild(cluster)
         await self._builder.close()
 
     def _locate(self, cluster: str) -> Path:
@@ -228,6 +253,7 @@ class LocalHost:
 
     async def _remove(self, cluster: str, graceful: bool) -> None:
         try:
+            await self._cancel_rebuild(cluster)
             if (launch := self._launches.get(cluster)) is not None:
                 launch.kill_reason = "its removal from this driver"
                 await launch.process.stop(STOP_GRACE_PERIOD if graceful else 0)

@@ -6,16 +6,18 @@ resolves and installs a working environment in a second.
 
 from __future__ import annotations
 
+import io
 import re
 import sys
 import tomllib
+import zipfile
 from collections.abc import Mapping
 from importlib.metadata import version
 from pathlib import Path
 
 from packaging.requirements import Requirement
 
-from computemesh.driver.deploy.installer import pack_wheel
+from computemesh.driver.deploy.installer import build_wheel, pack_wheel
 
 EXTRA_PACKAGE = "task_dependency"
 """A package that ComputeMesh does not need."""
@@ -41,6 +43,15 @@ def make_index(directory: Path) -> dict[str, str]:
         wheel = pack_wheel(files)
         (directory / wheel.name).write_bytes(wheel.data)
     return {"PIP_NO_INDEX": "1", "PIP_FIND_LINKS": str(directory), "PIP_DISABLE_PIP_VERSION_CHECK": "1"}
+
+
+def install_version(directory: Path, version: str) -> dict[str, str]:
+    """Unpack this ComputeMesh under another version number. Return the variables with which a process uses it."""
+    with zipfile.ZipFile(io.BytesIO(build_wheel().data)) as wheel:
+        files = {name: wheel.read(name) for name in wheel.namelist()}
+    with zipfile.ZipFile(io.BytesIO(pack_wheel(with_version(files, version)).data)) as wheel:
+        wheel.extractall(directory)
+    return {"PYTHONPATH": str(directory), "PYTHONSAFEPATH": "1"}
 
 
 def with_version(files: Mapping[str, bytes], new_version: str) -> dict[str, bytes]:

@@ -24,6 +24,8 @@ from computemesh.testing.processes import is_alive
 from computemesh.testing.services import EtcdServer, PostgresServer
 from tests.system.conftest import new_cluster
 from tests.system.kernels import start_kernel
+from tests.system.packages import install_version
+from tests.system.test_failover import kill
 
 pytestmark = pytest.mark.ha
 
@@ -124,8 +126,11 @@ def test_driver_needs_bundle(mesh, tmp_path):
     assert not list((tmp_path / "stranger").glob("driver/authority*"))
 
 
-def test_rolling_restart_keeps_schedulers(mesh):
-    harness = mesh.harness
+@pytest.mark.timeout(600)
+def test_rolling_upgrade_keeps_schedulers(mesh, monkeypatch):
+    harness, captured = mesh.harness, capture_subset("computemesh")
+    monkeypatch.setattr("computemesh.kernel.client.session.capture_environment", lambda: captured)
+    upgrade = install_version(harness.directory / "upgrade", "0.2.0")
     harness.node_options = ("--dedicated", "--threads", "3", "--memory", "2GB")
     harness.start_nodes("desk")
     users = "alice", "bob", "carol"
@@ -140,9 +145,10 @@ def test_rolling_restart_keeps_schedulers(mesh):
     assert harness.find_leader() != "driver"
     for name in DRIVERS:
         assert harness.stop(name) == 0
-        harness.launch_driver(name)
+        harness.launch_driver(name, **upgrade)
         wait_for(lambda name=name: probe(harness, name, "/healthz").status == 200)
         harness.wait_for_drivers(*DRIVERS)
+        wait_for(lambda name=name: harness.list_drivers()[name].version == "0.2.0")
         wait_for(lambda: all(cluster.phase == "running" for cluster in harness.api.clusters()))
 
     (harness.shared / "release").touch()
@@ -150,6 +156,11 @@ def test_rolling_restart_keeps_schedulers(mesh):
     assert [path.read_text() for path in harness.shared.glob("*.starts")] == ["x"] * 3
     assert all(map(is_alive, schedulers))
     assert [cluster.scheduler_starts for cluster in harness.api.clusters()] == [1, 1, 1]
+
+    # The new version no longer provides the cluster's packages, so the driver must build them for the next scheduler.
+    kill(schedulers[0])
+    assert clients[0].submit(str.upper, futures[0]).result(300) == "ALICE"
+    assert [path.read_text() for path in harness.shared.glob("*.starts")] == ["x"] * 3
 
     output = run(harness, "down", "--yes", driver="second")
     assert all(f"of {user}" in output for user in users)
