@@ -12,6 +12,7 @@ import logging
 import ssl
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Protocol
 from weakref import WeakKeyDictionary
 
@@ -139,19 +140,28 @@ class _TLSConnector(tcp.TLSConnector):
     async def connect(self, address: str, deserialize: bool = True, **connection_args: Any) -> Comm:
         # Dask creates one connector per connection.
         self.comm_class = _comm_factory(connection_args)  # type: ignore[assignment]
-        connect = super().connect
+        connect = partial(self._connect, deserialize=deserialize, connection_args=connection_args)
         failover = connection_args.get(FAILOVER_ARGUMENT)
         if failover is None or self.prefix + address not in connection_args[_VERIFIER_ARGUMENT].scheduler_addresses:
-            return await connect(address, deserialize, **connection_args)  # type: ignore[no-untyped-call, no-any-return]
+            return await connect(address)
 
         def connect_to_scheduler() -> Awaitable[Comm]:
             # Dask's objects keep the address that they were created with, also after the scheduler has moved.
-            return connect(failover.get_address().removeprefix(self.prefix), deserialize, **connection_args)  # type: ignore[no-untyped-call]
+            return connect(failover.get_address().removeprefix(self.prefix))
 
         if (reconnector := connection_args.get(RECONNECTOR_ARGUMENT)) is None:
             return await connect_to_scheduler()
         comm: Comm = await reconnector.open(self.prefix + address, deserialize, connect_to_scheduler)
         return comm
+
+    async def _connect(self, address: str, deserialize: bool, connection_args: dict[str, Any]) -> Comm:
+        try:
+            return await super().connect(address, deserialize, **connection_args)  # type: ignore[no-untyped-call, no-any-return]
+        except ValueError as error:
+            # Tornado raises this if the peer has closed the socket at once. Callers retry only after an `OSError`.
+            if "cannot convert to SSL" in str(error):
+                raise CommClosedError(f"{self.prefix}{address} closed the connection before the handshake") from error
+            raise
 
 
 class _TLSListener(tcp.TLSListener):

@@ -8,6 +8,7 @@ import time
 import pytest
 from distributed.comm import CommClosedError, connect, listen
 from distributed.protocol.serialize import ToPickle
+from tornado.iostream import IOStream
 
 from computemesh.security.certificates import Role
 from computemesh.security.cluster_authority import ClusterAuthority
@@ -117,3 +118,19 @@ async def test_other_cluster_is_not_trusted(tmp_path):
     async with listen("tls://127.0.0.1", lambda comm: comm.close(), **bob.get_listen_args("scheduler")) as listener:
         with pytest.raises((CommClosedError, ssl.SSLError)):
             await connect(listener.contact_address, **alice.get_connection_args("client"))
+
+
+async def test_close_before_handshake_is_retried(tmp_path, monkeypatch):
+    pair, start_tls = Pair(tmp_path, incoming=True), IOStream.start_tls
+
+    def close_first(stream, *args, **kwargs):
+        monkeypatch.undo()
+        stream.close()
+        return start_tls(stream, *args, **kwargs)
+
+    monkeypatch.setattr(IOStream, "start_tls", close_first)
+    await pair.open()
+    assert IOStream.start_tls is start_tls
+    assert not pair.other.closed()
+    for comm in (pair.own, pair.other):
+        comm.abort()
