@@ -23,6 +23,7 @@ from distributed.batched import BatchedSend
 from distributed.comm import Comm, connect
 from distributed.shuffle._disk import DiskShardsBuffer
 from distributed.shuffle._exceptions import ShuffleClosedError
+from distributed.sizeof import safe_sizeof
 from distributed.versions import get_versions
 from distributed.worker_state_machine import StateMachineEvent, UnpauseEvent
 
@@ -61,6 +62,21 @@ def on_free_keys(worker: Worker, callback: Callable[[Collection[Key]], None]) ->
         original(keys=keys, stimulus_id=stimulus_id)
 
     worker.stream_handlers["free-keys"] = free_keys
+
+
+def replace_on_scatter(worker: Worker, keys: Collection[Key]) -> None:
+    """Let scattered data replace the values of `keys`, which may change. Dask keeps the value that it already has."""
+    original, state = worker.update_data, worker.state
+
+    def update_data(data: dict[Key, object], stimulus_id: str | None = None) -> dict[str, Any]:
+        for key, value in data.items():
+            if key in keys and key in worker.data:
+                worker.data[key], ts, nbytes = value, state.tasks[key], safe_sizeof(value)
+                state.nbytes += nbytes - ts.get_nbytes()
+                ts.nbytes, ts.type = nbytes, type(value)
+        return original(data, stimulus_id)
+
+    worker.update_data = worker.handlers["update_data"] = update_data  # type: ignore[method-assign]
 
 
 def disable_http_server(worker: Worker) -> None:

@@ -71,6 +71,7 @@ FUNCTIONS = {
     "distributed.comm.utils.from_frames": "frames, deserialize, deserializers, allow_offload",
     "distributed.comm.utils.to_frames": "msg, allow_offload, kwargs",
     "distributed.core.Server.handle_comm": "self, comm",
+    "distributed.Worker.update_data": "self, data, stimulus_id",
     "distributed.deploy.Cluster._update_worker_status": "self, op, msg",
     "distributed.node.ServerNode.start_http_server": "self, routes, dashboard_address, default_port, ssl_options",
     "distributed.protocol.pickle.loads": "x, buffers",
@@ -156,7 +157,7 @@ SCHEDULER_HANDLERS = {
 }
 """The patched operations, and the methods with which Dask handles them."""
 WORKER_HANDLERS = {"compute-task", "free-keys", "close"}
-WORKER_RPCS = {"terminate"}
+WORKER_RPCS = {"terminate", "update_data"}
 
 LISTED = {path.rpartition(".")[2] for path in (*FUNCTIONS, *ATTRIBUTES)} | WORKER_HANDLERS | WORKER_RPCS
 UNRELATED = {"_client"}

@@ -317,6 +317,35 @@ def test_outdated_value_after_second_crash(shared_cluster, client):
     assert client.gather(copies) == [2, 2]
 
 
+@contextmanager
+def outage(mesh: MeshHarness, client: Client) -> Iterator[None]:
+    """Replace the scheduler. It handles none of the messages that the client sends in this block."""
+    wait_for(lambda: client.scheduler_comm.journal.is_confirmed, "the graphs to arrive")
+    scheduler = mesh.scheduler_process()
+    for process in scheduler.children(recursive=True) or [scheduler]:
+        process.suspend()
+    try:
+        yield
+    finally:
+        kill(scheduler)
+    wait_for_restore(client)
+
+
+def release(client: Client, *futures: Future) -> None:
+    for future in futures:
+        future.release()
+    wait_for(lambda: not any(future.key in client.futures for future in futures), "the release")
+
+
+@e2e
+def test_scatter_replaces_held_value(shared_cluster, client):
+    old = client.scatter({"value": 1}, workers=["desk"])["value"]
+    with outage(shared_cluster, client):
+        release(client, old)
+    client.wait_for_workers(2, TIMEOUT)
+    assert client.scatter({"value": 2}, workers=["desk"])["value"].result(TIMEOUT) == 2
+
+
 @e2e
 def test_copies_and_shared_work_are_adopted(shared_cluster, client):
     steps = Steps(shared_cluster)
