@@ -256,7 +256,17 @@ class Adoption:
         if not self._restoring:
             self.keys_defined(keys)
             if self._has_work:
-                self._discard(keys)
+                self._discard(self._add_dependents(keys))
+
+    def _add_dependents(self, keys: Collection[Key]) -> set[Key]:
+        """Return `keys` and all their dependents. Dask keeps the old definition of a key while it has a dependent."""
+        tasks, found = self._scheduler.tasks, set(keys)
+        pending = [tasks[key] for key in found if key in tasks]
+        while pending:
+            dependents = [ts for ts in pending.pop().dependents if ts.key not in found]
+            found.update(ts.key for ts in dependents)
+            pending += dependents
+        return found
 
     def claim(self, generations: Mapping[Key, int]) -> None:
         """Add the held results of these generations to Dask's state. Discard the other held results for these keys."""

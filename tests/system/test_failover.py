@@ -347,6 +347,17 @@ def test_scatter_replaces_held_value(shared_cluster, client):
 
 
 @e2e
+def test_held_dependent_keeps_no_definition(shared_cluster, client):
+    source = client.submit(abs, -1, key="value")
+    middle = client.submit(abs, source)
+    wait(output := client.submit(abs, middle), TIMEOUT)
+    with outage(shared_cluster, client):
+        release(client, middle)
+    release(client, source, output)
+    assert client.submit(abs, -2, key="value").result(TIMEOUT) == 2
+
+
+@e2e
 def test_copies_and_shared_work_are_adopted(shared_cluster, client):
     steps = Steps(shared_cluster)
     copied = client.submit(steps.run, "copied", workers=["desk"], allow_other_workers=True)
