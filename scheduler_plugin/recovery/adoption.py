@@ -335,7 +335,7 @@ class Adoption:
         try:
             loaded = await offload(drop_outdated, await offload(load_graphs, graphs), generations)
             tasks, owned = await offload(merge_graphs, loaded, keys)
-            known = await offload(find_generations, loaded, owned, generations)
+            known = await offload(find_generations, loaded, owned, generations, keys)
             for key in [key for graph in loaded for key in graph.actors if key in finished]:
                 tasks.pop(key, None)  # A new instance would not have the actor's state.
             referenced = {*keys, *tasks, *(dependency for task in tasks.values() for dependency in task.dependencies)}

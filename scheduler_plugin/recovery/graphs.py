@@ -108,14 +108,21 @@ def drop_outdated(graphs: Iterable[Graph], values: Mapping[Key, int | None]) -> 
 
 
 def find_generations(
-    graphs: Sequence[Graph], owned: Sequence[Collection[Key]], values: Mapping[Key, int | None]
+    graphs: Sequence[Graph],
+    owned: Sequence[Collection[Key]],
+    values: Mapping[Key, int | None],
+    wanted: Iterable[Key] = (),
 ) -> dict[Key, int]:
     """Return the known generations of the tasks and their inputs. `owned` is from `merge_graphs`.
 
     The tasks of a graph that no scheduler has accepted have none, because their keys may have had another use.
+    The exception is a key that is also one of `values` and is still `wanted`.
     """
-    generations = {key: generation for key, generation in values.items() if generation is not None}
     defined = {key for keys in owned for key in keys}
+    reused = defined.difference(wanted)
+    generations = {
+        key: generation for key, generation in values.items() if generation is not None and key not in reused
+    }
     for graph, keys in zip(graphs, owned, strict=True):
         if (known := graph.generations) is not None:
             inputs = {dependency for key in keys for dependency in graph.tasks[key].dependencies}

@@ -347,6 +347,16 @@ def test_scatter_replaces_held_value(shared_cluster, client):
 
 
 @e2e
+def test_graph_replaces_released_value(shared_cluster, client):
+    old = client.scatter({"value": 1})["value"]
+    client.submit(abs, old).result(TIMEOUT)
+    with outage(shared_cluster, client):
+        release(client, old)
+        output = client.get({"value": (abs, -2), "output": (abs, "value")}, "output", sync=False)
+    assert output.result(TIMEOUT) == 2
+
+
+@e2e
 def test_held_dependent_keeps_no_definition(shared_cluster, client):
     source = client.submit(abs, -1, key="value")
     middle = client.submit(abs, source)

@@ -47,6 +47,16 @@ def test_unaccepted_graph_has_no_generations():
     assert find_generations(graphs, merge_graphs(graphs, "c")[1], {"s": 2, "t": None}) == {"x": 1, "s": 2}
 
 
+def test_released_value_has_no_generation_in_new_graph():
+    graphs = [make_graph("c", a="", c="a")]
+    assert find_generations(graphs, merge_graphs(graphs, "c")[1], {"a": 2}) == {}
+
+
+def test_wanted_value_keeps_its_generation():
+    graphs = [make_graph("c", a="", c="a")]
+    assert find_generations(graphs, merge_graphs(graphs, "ac")[1], {"a": 2}, "ac") == {"a": 2}
+
+
 def test_later_value_replaces_definition():
     (graph,) = drop_outdated([make_graph("d", (5, {}), a="", b="", c="", d="")], {"a": 6, "b": 5, "c": None})
     assert set(graph.tasks) == set("bd")
