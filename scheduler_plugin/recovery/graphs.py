@@ -126,6 +126,8 @@ def find_generations(
     for graph, keys in zip(graphs, owned, strict=True):
         if (known := graph.generations) is not None:
             inputs = {dependency for key in keys for dependency in graph.tasks[key].dependencies}
+            # A persisted future is an output without a task.
+            inputs.update(key for key in graph.message["keys"] if key not in values)
             generations.update((key, known.older[key]) for key in inputs & known.older.keys() if key not in defined)
             generations.update((key, known.get(key)) for key in keys)
     return generations

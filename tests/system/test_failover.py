@@ -368,6 +368,15 @@ def test_held_dependent_keeps_no_definition(shared_cluster, client):
 
 
 @e2e
+def test_persisted_value_is_adopted(shared_cluster, client):
+    scattered = client.scatter(5)
+    persisted = client.persist(dask.delayed(scattered))
+    with outage(shared_cluster, client):
+        pass
+    assert persisted.compute() == 5
+
+
+@e2e
 def test_copies_and_shared_work_are_adopted(shared_cluster, client):
     steps = Steps(shared_cluster)
     copied = client.submit(steps.run, "copied", workers=["desk"], allow_other_workers=True)

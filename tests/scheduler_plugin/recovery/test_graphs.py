@@ -57,6 +57,10 @@ def test_wanted_value_keeps_its_generation():
     assert find_generations(graphs, merge_graphs(graphs, "ac")[1], {"a": 2}, "ac") == {"a": 2}
 
 
+def test_output_without_task_has_generation():
+    assert find_generations([make_graph("s", (5, {"s": 3}))], [[]], {}) == {"s": 3}
+
+
 def test_later_value_replaces_definition():
     (graph,) = drop_outdated([make_graph("d", (5, {}), a="", b="", c="", d="")], {"a": 6, "b": 5, "c": None})
     assert set(graph.tasks) == set("bd")
