@@ -50,7 +50,7 @@ class GraphJournal:
         self._unaccepted: dict[int, _Graph] = {}
         self._owners: dict[Key, _Graph | _Value] = {}
         self._unknown: dict[Key, int] = {}
-        """The values whose generation is not known."""
+        """The values whose generation is not known. A released output keeps its graph until it is known."""
         self._released: dict[Key, int] = {}
         self._unprobed: list[Key] = []
         self._messages: list[tuple[int, Mapping[str, Any]]] = []
@@ -75,9 +75,12 @@ class GraphJournal:
     def _is_wanted(self, key: Key) -> bool:
         return key in self._owners and key not in self._released
 
+    def _is_value(self, key: Key) -> bool:
+        return key in self._unknown or isinstance(self._owners[key], _Value)
+
     def add_graph(self, message: GraphMessage) -> int | None:
         """Record an ``update-graph`` message. Return its number, or None if other graphs have all its outputs."""
-        outputs = {key for key in message["keys"] if not self._is_wanted(key) or isinstance(self._owners[key], _Value)}
+        outputs = {key for key in message["keys"] if not self._is_wanted(key) or self._is_value(key)}
         if not outputs:
             return None
         # A frame can be a view of an array that the user modifies later.
@@ -103,10 +106,15 @@ class GraphJournal:
         values = {
             key: _Value(generations.get(key))
             for key in keys
-            if not self._is_wanted(key) or (key in generations and isinstance(self._owners[key], _Value))
+            if not self._is_wanted(key) or (key in generations and self._is_value(key))
         }
+        unknown = values.keys() - generations.keys()
+        for key in unknown:
+            # The client's own future may have returned from a queue.
+            if isinstance(owner := self._owners.get(key), _Graph) and owner.generations is not None:
+                del values[key], self._released[key]
         self._replace(values)
-        self._unknown.update(dict.fromkeys(values.keys() - generations.keys(), self._probe))
+        self._unknown.update(dict.fromkeys(unknown, self._probe))
 
     def _replace(self, owners: Mapping[Key, _Graph | _Value]) -> None:
         for key in self._owners.keys() & owners.keys():
@@ -139,6 +147,11 @@ class GraphJournal:
         for key, generation in generations.items():
             if self._unknown.get(key, probe + 1) <= probe:
                 del self._unknown[key]
+                owner = self._owners[key]
+                if isinstance(owner, _Graph):
+                    if owner.generations is not None and owner.generations.get(key) == generation:
+                        continue
+                    self._remove_output(owner, key)
                 self._owners[key] = _Value(generation)
         for key in forgotten:
             if self._released.get(key, probe + 1) <= probe:
@@ -149,9 +162,12 @@ class GraphJournal:
         self._released.pop(key, None)
         self._unknown.pop(key, None)
         if isinstance(graph := self._owners.pop(key), _Graph):
-            graph.outputs.remove(key)
-            if not graph.outputs:
-                del self._graphs[graph]
+            self._remove_output(graph, key)
+
+    def _remove_output(self, graph: _Graph, key: Key) -> None:
+        graph.outputs.remove(key)
+        if not graph.outputs:
+            del self._graphs[graph]
 
     def abandon(self, unfinished: Collection[Key], unconfirmed_only: bool) -> set[Key]:
         """Forget the unconfirmed graphs, and optionally those with an unfinished output. Return their outputs."""
@@ -177,7 +193,8 @@ class GraphJournal:
 
     def get_values(self) -> dict[Key, int | None]:
         """Return the generations of the keys without a graph."""
-        return {key: value.generation for key, value in self._owners.items() if isinstance(value, _Value)}
+        values = {key: value.generation for key, value in self._owners.items() if isinstance(value, _Value)}
+        return values | dict.fromkeys(self._unknown)
 
     def get_messages(self) -> list[Mapping[str, Any]]:
         """Return the unconfirmed messages."""

@@ -377,6 +377,19 @@ def test_persisted_value_is_adopted(shared_cluster, client):
 
 
 @e2e
+def test_regained_future_keeps_its_graph(shared_cluster, client):
+    steps, queue, journal = Steps(shared_cluster), Queue(), client.scheduler_comm.journal
+    queue.put(future := client.submit(steps.run, "pending", client.submit(steps.run, "running", block=True)))
+    release(client, future)
+    future = queue.get()
+    wait_for(lambda: journal.count_wanted() == 1 and None not in journal.get_values().values(), "the generation")
+    with outage(shared_cluster, client):
+        pass
+    steps.release()
+    assert future.result(TIMEOUT) == 2
+
+
+@e2e
 def test_copies_and_shared_work_are_adopted(shared_cluster, client):
     steps = Steps(shared_cluster)
     copied = client.submit(steps.run, "copied", workers=["desk"], allow_other_workers=True)

@@ -71,6 +71,18 @@ def test_value_replaces_only_released_graph():
     assert ([graph["keys"] for graph in journal.get_graphs()], journal.get_values()) == ([["b"]], {"a": 7})
 
 
+@pytest.mark.parametrize(("generation", "graphs", "values"), [(5, 1, {}), (7, 0, {"a": 7})])
+def test_regained_future_keeps_current_graph(generation, graphs, values):
+    journal = GraphJournal()
+    submit(journal, "a")
+    journal.accept(1, GraphGenerations(5, {}))
+    journal.release("a")
+    journal.add_values("a")
+    assert journal.get_values() == {"a": None}
+    probe(journal, known="a", generation=generation)
+    assert (len(journal), journal.get_values()) == (graphs, values)
+
+
 def test_old_probe_does_not_describe_new_value():
     journal = GraphJournal()
     journal.add_values("a")
