@@ -92,9 +92,11 @@ def _find_live(graphs: Sequence[Graph], keys: Iterable[Key]) -> list[set[Key]]:
     return live
 
 
-def drop_outdated(graphs: Iterable[Graph], values: Mapping[Key, int | None]) -> list[Graph]:
+def drop_outdated(graphs: Sequence[Graph], values: Mapping[Key, int | None]) -> list[Graph]:
     """Remove the definitions of the keys that were used again without a graph, for example for scattered data."""
-    current = []
+    # A later graph knows the generations of its inputs, also if the client has dropped their futures.
+    inputs = {key: value for graph in graphs if graph.generations for key, value in graph.generations.older.items()}
+    values, current = {**inputs, **values}, []
     for graph in graphs:
         known = graph.generations
         outdated = {

@@ -80,3 +80,8 @@ def test_shuffle_includes_fused_transfers():
         "o": Task("o", max, TaskRef(barrier)),
     }
     assert find_shuffles(tasks) == {barrier: ({"t", "f"}, {"o"})}
+
+
+def test_input_of_later_graph_replaces_definition():
+    graphs = drop_outdated([make_graph("k", (1, {}), a="", k=""), make_graph("c", (5, {"a": 3}), c="a")], {})
+    assert set(merge_graphs(graphs, "kc")[0]) == set("kc")
