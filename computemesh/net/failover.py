@@ -344,8 +344,8 @@ class ClientFailover:
         self.journal.confirm(number, forgotten, generations)
         self._probing = False
 
-    def _handle_restored(self, remaining: int, is_busy: bool, generation: int) -> None:
-        self.journal.accept_restored(self._last_restored_graph, generation)
+    def _handle_restored(self, remaining: int, is_busy: bool, generations: tuple[int, Mapping[Key, int]]) -> None:
+        self.journal.accept_restored(self._last_restored_graph, GraphGenerations(*generations))
         self._crashes.record_restore(remaining, is_busy, time.monotonic())
         self._restored, self._abandoned = True, set()
 

@@ -96,10 +96,10 @@ class GraphJournal:
         if (graph := self._unaccepted.pop(number, None)) is not None:
             graph.generations = generations
 
-    def accept_restored(self, last_number: int, generation: int) -> None:
-        """Record the generation of the restored graphs that had none. `last_number` is that of the newest one."""
+    def accept_restored(self, last_number: int, generations: GraphGenerations) -> None:
+        """Record the generations of the restored graphs that had none. `last_number` is that of the newest one."""
         for number in [number for number in self._unaccepted if number <= last_number]:
-            self.accept(number, GraphGenerations(generation, {}))
+            self.accept(number, generations)
 
     def add_values(self, keys: Iterable[Key], generations: Mapping[Key, int] = {}) -> None:
         """Record the keys that are new or were released. The next probe asks for the missing generations."""

@@ -21,7 +21,7 @@ DESCRIBE_OP = "mesh_describe_failover"
 RESTORE_OP = "mesh-restore"
 """Client to scheduler: apply a `ClientState`.
 
-The reply counts the ``remaining`` tasks, and has ``is_busy`` and the ``generation`` of the graphs that had none.
+The reply counts the ``remaining`` tasks, and has ``is_busy`` and the ``generations`` of the graphs that had none.
 """
 STORE_OP = "mesh-store"
 """Client to scheduler: reply with the same ``number`` when the `FIRE_AND_FORGET` tasks so far are stored or have ended.

@@ -23,6 +23,7 @@ from computemesh.exceptions import SchedulerRestartedError
 from computemesh.models.node import HarvestState, Health, Node
 from computemesh.protocol.failover import (
     INVENTORY_KEY,
+    GraphGenerations,
     GraphMessage,
     Inventory,
     RunningAttempt,
@@ -64,8 +65,8 @@ class Progress(NamedTuple):
 
     remaining: int
     running: int
-    generation: int
-    """The generation of the tasks that had none."""
+    generations: GraphGenerations
+    """The generations for the graphs that had none."""
 
 
 def should_wait(node: Node | None, elapsed: float) -> bool:
@@ -96,7 +97,9 @@ class Adoption:
         self.awaits_datasets: Callable[[], bool] = bool
         """Whether the published datasets of the previous scheduler are still being restored."""
         self.keys_defined: Hook[Collection[Key]] = Hook()
-        """Called with the keys of each graph that is not a restored one, before Dask creates its tasks."""
+        """Called with the keys of each graph that no scheduler has accepted yet, before Dask creates its tasks."""
+        self.keys_superseded: Hook[Collection[Key]] = Hook()
+        """Called with the keys of restored tasks, if a later generation of these keys is about to be restored."""
         self.inventory_received: Hook[WorkerState, Inventory] = Hook()
         self.process_attached: Hook[Key, int, str, str] = Hook()
         """Called with the key, run ID, process name and worker address of an adopted task that can migrate."""
@@ -113,6 +116,14 @@ class Adoption:
         while self._is_restart and self._awaits_workers():  # noqa: ASYNC110 - this also depends on the time
             await asyncio.sleep(POLL_INTERVAL)
 
+    async def wait_for_restores(self) -> None:
+        """Return when the clients and datasets of the previous scheduler are restored, or after `HOLD_PERIOD`."""
+        while time.monotonic() < self._held_until and self._awaits_restores():  # noqa: ASYNC110 - several sources
+            await asyncio.sleep(POLL_INTERVAL)
+
+    def _awaits_restores(self) -> bool:
+        return self._pending_restores > 0 or self.awaits_datasets() or self.awaits_clients()
+
     def _awaits_workers(self) -> bool:
         elapsed = time.monotonic() - self._started_at
         return any(should_wait(self._registry.nodes.get(name), elapsed) for name in self._absent_nodes)
@@ -120,8 +131,7 @@ class Adoption:
     @property
     def holding(self) -> bool:
         """Whether workers or clients of a previous scheduler may still return."""
-        is_restoring = self._pending_restores > 0 or self.awaits_datasets()
-        return time.monotonic() < self._held_until or is_restoring or self.awaits_clients()
+        return time.monotonic() < self._held_until or self._awaits_restores()
 
     def get_nodes(self) -> set[str]:
         """Return the nodes whose workers must stay, although Dask knows of no work there."""
@@ -172,7 +182,7 @@ class Adoption:
                 self._results.setdefault(ws, {})[result.key] = result
             elif not self._is_current(known, result.run_id) or (known.actor and known.who_has):
                 unwanted.append(result.key)
-            elif known.state == "memory":
+            elif known.state == "memory" and known.run_id is None:  # Otherwise, it may have another value now.
                 restore.add_replica(self._adapter, known, ws, result.typename, result.actor)
             elif self._take_over(known, ws, run_id := restore.next_run_id()):
                 details: dict[str, Any] = {"nbytes": result.nbytes, "typename": result.typename, "type": None}
@@ -341,10 +351,12 @@ class Adoption:
             referenced = {*keys, *tasks, *(dependency for task in tasks.values() for dependency in task.dependencies)}
             known = {key: known[key] for key in known.keys() & referenced}
             await self.wait_for_workers()
+            self._supersede(tasks, known)
             await self._wait_for_data(client, tasks, active, abandoned, known)
         finally:
             self._pending_restores -= 1
 
+        self._supersede(tasks, known)
         self._discard_attempts(abandoned)
         # Without a generation, nothing shows that a result belongs to this use of its key.
         self._discard_results(referenced.difference(known))
@@ -373,7 +385,18 @@ class Adoption:
         )
         lost_results = [key for key in finished & needed if scheduler.tasks[key].state != "erred"]
         scheduler.send_all({client: [{"op": "lost-data", "key": key} for key in lost_results]}, {})
-        return Progress(len(needed) - len(running), len(running), generation)
+        used = {key for graph in loaded if graph.generations is None for key in _list_keys(graph)}
+        older = {key: value for key, value in self.generations.get_by_key(used).items() if value != generation}
+        return Progress(len(needed) - len(running), len(running), GraphGenerations(generation, older))
+
+    def _supersede(self, tasks: Tasks, generations: Mapping[Key, int]) -> None:
+        """Release the tasks of an earlier use of these keys. A stored graph may have restored them."""
+        existing = self.generations.get_by_key({*tasks, *generations})
+        if outdated := [key for key, generation in existing.items() if generation < generations.get(key, 0)]:
+            self.keys_superseded(outdated)
+        if unaccepted := [key for key in existing if key not in generations]:
+            self.keys_defined(unaccepted)
+        self._discard(self._add_dependents([*outdated, *unaccepted]))
 
     def _is_available(self, key: Key) -> bool:
         return (ts := self._scheduler.tasks.get(key)) is not None and ts.state != "released"
@@ -467,6 +490,11 @@ class Adoption:
             else:
                 continue
             self.generations.assign({ts.key: restore.next_run_id()})
+
+
+def _list_keys(graph: Graph) -> set[Key]:
+    """Return the keys of a graph's tasks, inputs and outputs."""
+    return {*graph.message["keys"], *graph.tasks, *(key for task in graph.tasks.values() for key in task.dependencies)}
 
 
 def _rank(attempt: RunningAttempt) -> tuple[bool, int]:

@@ -203,7 +203,8 @@ class DurableDatasets:
                 self._deleted |= dict.fromkeys(entries, "")  # The driver may have written them.
                 raise
             for dataset, _ in new:
-                dataset.cancelled = {key for key in dataset.keys if key not in self._scheduler.tasks}
+                current = self._adoption.generations.get_by_key(dataset.keys)  # A key may have been used again.
+                dataset.cancelled = {key for key in dataset.keys if current.get(key, 0) != dataset.generations.get(key)}
                 self._scheduler.client_desires_keys(dataset.wanted, dataset.client)
                 self._add(dataset)
                 if dataset.cancelled:

@@ -156,6 +156,8 @@ class SchedulerFailover(SchedulerPlugin):
 
     async def _submit_graph(self, message: dict[str, Any], submit: Callable[..., Awaitable[None]]) -> None:
         client = message["client"]
+        if client.startswith(TASK_CLIENT_PREFIX):  # The graph may use a future of a client that has not returned yet.
+            await self._adoption.wait_for_restores()
         if NUMBER_FIELD in message:
             self._graph_numbers[client] = message.pop(NUMBER_FIELD)
         await submit(**message)
@@ -185,7 +187,7 @@ class SchedulerFailover(SchedulerPlugin):
                 await self._repeat(operation, arguments)
             except Exception:  # A plugin is user code.
                 logger.exception("Cannot repeat the call %s of client %s", operation, client)
-        remaining, running, generation = await self._adoption.restore(
+        remaining, running, generations = await self._adoption.restore(
             client,
             state["graphs"],
             state["keys"],
@@ -197,7 +199,7 @@ class SchedulerFailover(SchedulerPlugin):
         self._absent_clients.discard(client)
         self._returned_clients.add(client)
         logger.info("Restored client %s with %d tasks to start and %d running tasks", client, remaining, running)
-        reply = {"op": RESTORE_OP, "remaining": remaining + running, "generation": generation}
+        reply = {"op": RESTORE_OP, "remaining": remaining + running, "generations": tuple(generations)}
         scheduler.client_send(client, {**reply, "is_busy": self._adapter.has_processing_tasks()})
 
     async def _repeat(self, operation: str, arguments: Mapping[str, Any]) -> None:

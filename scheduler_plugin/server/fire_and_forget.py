@@ -103,15 +103,18 @@ class FireAndForgetBatches:
                     await self._wake.wait()
             self._wake.clear()
 
-    def release_reused(self, keys: Collection[Key]) -> None:
-        """Release the ended tasks that keep these keys in use. Otherwise a new graph would get their old results."""
+    def release_reused(self, keys: Collection[Key], have_ended: bool = False) -> None:
+        """Release the ended tasks that keep these keys in use. Otherwise a new graph would get their old results.
+
+        `have_ended` means that they ended on a previous scheduler, which could not record that.
+        """
         tasks = self._scheduler.tasks
         owners = [HOLDER, *(batch.client for batch in self._datasets.batches)]
         if len(owners) == 1 and not self._scheduler.clients[HOLDER].wants_what:
             return
         pending, ended = [tasks[key] for key in keys if key in tasks], set()
         while pending:
-            if (ts := pending.pop()) not in ended and self._has_ended(ts.key):
+            if (ts := pending.pop()) not in ended and (have_ended or self._has_ended(ts.key)):
                 ended.add(ts)
                 pending += ts.dependents
         for owner in owners:

@@ -58,7 +58,7 @@ def test_restore_accepts_only_restored_graphs():
     for key in "abc":
         submit(journal, key)
     journal.accept(1, GraphGenerations(5, {"x": 1}))
-    journal.accept_restored(2, 9)
+    journal.accept_restored(2, GraphGenerations(9, {}))
     assert get_generations(journal) == [(5, {"x": 1}), (9, {}), None]
 
 
