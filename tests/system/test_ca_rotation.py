@@ -112,7 +112,8 @@ def test_three_drivers(tmp_path):
 
         # A follower also catches up if it has missed both steps.
         run_ca(mesh.get_home("offline"), "rotate")
-        wait_for(lambda: get_pending(mesh) == {"ada", "bob"}, "the node to switch")
+        # The users' cluster objects poll the driver, so they may switch too.
+        wait_for(lambda: get_pending(mesh) <= {"ada", "bob"}, "the node to switch")
         run_ca(mesh.get_home("offline"), "retire", "--yes")
         mesh.start_driver()
         mesh.wait_for_drivers("driver")
