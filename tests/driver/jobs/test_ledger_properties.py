@@ -262,7 +262,7 @@ def expect(success):
     return contextlib.nullcontext() if success else pytest.raises(RequestRejectedError, match="credits")
 
 
-@pytest.mark.parametrize("examples", [5, pytest.param(100, marks=pytest.mark.e2e)])
+@pytest.mark.parametrize("examples", [5, pytest.param(100, marks=[pytest.mark.e2e, pytest.mark.timeout(900)])])
 def test_ledger_balances(create_location, examples):
     options = settings(
         max_examples=examples, stateful_step_count=50, deadline=None, suppress_health_check=list(HealthCheck)
