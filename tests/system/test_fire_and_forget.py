@@ -237,6 +237,9 @@ def test_exit_warns_without_driver(harness, gate, start):
 def test_lost_input_is_logged(harness, gate, start):
     finish(start("client.wait_for_workers(1); detach(step, [0], [client.scatter(1)])"))
     gate.wait_for(1)
+    scheduler = harness.scheduler_process()
+    for process in (scheduler, *scheduler.children(recursive=True)):
+        process.suspend()  # Otherwise it may see the loss of the workers, and report the lost value itself.
     named_jobs.kill_everything(harness)
     wait_for(lambda: not count_batches(harness), "the removal of the batch")
     (cluster,) = harness.api.clusters()
