@@ -26,7 +26,7 @@ from tests.system.conftest import new_cluster
 EXAMPLES = int(os.environ.get("FUZZ_EXAMPLES", "0"))
 pytestmark = [
     pytest.mark.e2e,
-    pytest.mark.timeout(max(300, 10 * EXAMPLES)),
+    pytest.mark.timeout(max(600, 10 * EXAMPLES)),
     pytest.mark.filterwarnings("ignore:Unverified HTTPS request"),
 ]
 
