@@ -222,7 +222,9 @@ class ClientFailover:
                 self.journal.release(filter(self._is_cancelled, message["keys"]))
                 if (number := self.journal.add_graph(message)) is not None:
                     message = {**message, NUMBER_FIELD: number}
-            case "client-releases-keys" | "cancel-keys":
+            case "client-releases-keys":
+                self.journal.drop_futures(message["keys"])
+            case "cancel-keys":
                 self.journal.release(message["keys"])
             case "subscribe-topic":
                 self._topics.add(message["topic"])

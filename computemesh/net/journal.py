@@ -128,6 +128,12 @@ class GraphJournal:
                 self._released[key] = self._probe
                 self._unprobed.append(key)
 
+    def drop_futures(self, keys: Collection[Key]) -> None:
+        """Like `release`, for futures that the journal may not have seen, as in ``submit(function, queue.get())``."""
+        if self._unaccepted:  # An accepted graph has the generations of its inputs.
+            self.add_values(keys)
+        self.release(keys)
+
     def add_message(self, message: Mapping[str, Any]) -> None:
         """Keep a message until it is confirmed."""
         self._messages.append((self._probe, message))

@@ -390,6 +390,24 @@ def test_regained_future_keeps_its_graph(shared_cluster, client):
 
 
 @e2e
+def test_received_input_gets_no_old_definition(shared_cluster, client):
+    graph, queue = {"value": (abs, -1), "kept": (abs, 0)}, Queue()
+    old, kept = client.get(graph, ["value", "kept"], sync=False)
+    wait([old, kept], TIMEOUT)
+    release(client, old)
+    wait_for(lambda: not client.scheduler_comm.journal.has_released_keys, "the scheduler to forget the key")
+    with shared_cluster.dask_client() as other:
+        Queue(queue.name, other).put(other.submit(abs, -2, key="value"))
+        client.scheduler_comm._tasks[0].cancel()  # The crash precedes the client's next search for new futures.
+        received = queue.get()
+    with outage(shared_cluster, client):
+        output = client.submit(abs, received)
+        release(client, received)
+    with pytest.raises(SchedulerRestartedError, match="no worker has kept the value of 'value'"):
+        output.result(TIMEOUT)
+
+
+@e2e
 def test_copies_and_shared_work_are_adopted(shared_cluster, client):
     steps = Steps(shared_cluster)
     copied = client.submit(steps.run, "copied", workers=["desk"], allow_other_workers=True)

@@ -83,6 +83,18 @@ def test_regained_future_keeps_current_graph(generation, graphs, values):
     assert (len(journal), journal.get_values()) == (graphs, values)
 
 
+@pytest.mark.parametrize(("is_accepted", "values"), [(False, {"input": None}), (True, {})])
+def test_dropped_future_is_a_value_of_unaccepted_graph(is_accepted, values):
+    journal = GraphJournal()
+    submit(journal, "own")
+    submit(journal, "output")
+    journal.accept(1, GraphGenerations(5, {}))
+    if is_accepted:
+        journal.accept(2, GraphGenerations(6, {"input": 3}))
+    journal.drop_futures(["own", "input"])
+    assert (journal.get_values(), journal.count_wanted()) == (values, 1)
+
+
 def test_old_probe_does_not_describe_new_value():
     journal = GraphJournal()
     journal.add_values("a")
