@@ -172,15 +172,12 @@ class Adoption:
         self._running = {key: entry for key, entry in self._running.items() if entry[0].address != address}
         self._results = {ws: results for ws, results in self._results.items() if ws.address != address}
 
-    def _is_current(self, ts: TaskState, run_id: int) -> bool:
-        return self.generations.is_current(run_id, self.generations.get(ts))
-
     def _add_results(self, ws: WorkerState, results: Iterable[StoredResult]) -> None:
         scheduler, unwanted = self._scheduler, []
         for result in results:
             if (known := scheduler.tasks.get(result.key)) is None:
                 self._results.setdefault(ws, {})[result.key] = result
-            elif not self._is_current(known, result.run_id) or (known.actor and known.who_has):
+            elif not self.generations.can_adopt(known, result.run_id) or (known.actor and known.who_has):
                 unwanted.append(result.key)
             elif known.state == "memory" and known.run_id is None:  # Otherwise, it may have another value now.
                 restore.add_replica(self._adapter, known, ws, result.typename, result.actor)
@@ -196,8 +193,7 @@ class Adoption:
     def _add_attempt(self, ws: WorkerState, attempt: RunningAttempt) -> None:
         key = attempt.key
         if (ts := self._scheduler.tasks.get(key)) is not None:
-            is_ready = all(dependency.state == "memory" for dependency in ts.dependencies)
-            if self._is_current(ts, attempt.run_id) and is_ready and self._attach(ts, ws, attempt):
+            if self._attach(ts, ws, attempt):
                 return
         elif key not in self._running or _rank(attempt) > _rank(self._running[key][1]):
             self._discard_attempts([key])
@@ -224,7 +220,11 @@ class Adoption:
         return True
 
     def _attach(self, ts: TaskState, ws: WorkerState, attempt: RunningAttempt) -> bool:
-        if not self._take_over(ts, ws, attempt.run_id):
+        """Let a kept attempt continue as the attempt of `ts`. Return False if it is outdated or not needed."""
+        is_ready = all(dependency.state == "memory" for dependency in ts.dependencies)
+        if not (
+            is_ready and self.generations.can_adopt(ts, attempt.run_id) and self._take_over(ts, ws, attempt.run_id)
+        ):
             return False
         if (info := self._registry.workers.get(ws.address)) is not None:
             self._constraints.reserve(ts.key, info)
@@ -369,7 +369,8 @@ class Adoption:
         try:
             recommendations = self._create_tasks(client, loaded, tasks, owned)
             scheduler.client_desires_keys(keys, client)
-            self.generations.assign({key: generation if key in stale else known.get(key, generation) for key in new})
+            self.generations.assign({key: known.get(key, generation) for key in new})
+            self.generations.reject_earlier_work(stale & new)
             self._discard_attempts(self._running.keys() & tasks.keys() - needed)
             running = self._attach_all(needed)
         finally:
@@ -458,10 +459,8 @@ class Adoption:
         """Attach the held attempts of the needed tasks, and return their keys."""
         attached = set()
         for key in self._running.keys() & needed:
-            ts = self._scheduler.tasks[key]
-            is_ready = all(dependency.state == "memory" for dependency in ts.dependencies)
-            if is_ready and self._is_current(ts, self._running[key][1].run_id):
-                self._attach(ts, *self._running.pop(key))
+            if self._attach(self._scheduler.tasks[key], *self._running[key]):
+                del self._running[key]
                 attached.add(key)
             else:
                 self._discard_attempts([key])

@@ -10,7 +10,7 @@ Workers know the run IDs of their work. Clients and stored datasets keep the gen
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet
 
 from dask.typing import Key
 from distributed.scheduler import TaskState, WorkerState
@@ -28,6 +28,7 @@ class Generations:
         self._scheduler = adapter.scheduler
         self._first_run_id = next_run_id()
         self._by_task: WeakKeyDictionary[TaskState, int] = WeakKeyDictionary()
+        self._restarted: WeakSet[TaskState] = WeakSet()
         self.graph_added: Hook[str, GraphGenerations] = Hook()
         """Called with the client and the generations of each graph."""
 
@@ -56,6 +57,14 @@ class Generations:
         """Return whether work from a previous scheduler belongs to a task of this generation."""
         # After `mesh restore`, the counter can be behind that of a previous scheduler. The order then proves nothing.
         return generation <= run_id < self._first_run_id
+
+    def reject_earlier_work(self, keys: Iterable[Key]) -> None:
+        """Adopt no work for these tasks. Their generations must stay, because clients and datasets have stored them."""
+        self._restarted.update(self._scheduler.tasks[key] for key in keys)
+
+    def can_adopt(self, ts: TaskState, run_id: int) -> bool:
+        """Return whether work from a previous scheduler is valid for this task."""
+        return ts not in self._restarted and self.is_current(run_id, self.get(ts))
 
     def label_replica(self, ts: TaskState, ws: WorkerState) -> None:
         """Give a copied or scattered value its generation as a run ID, because the worker has run no attempt."""
