@@ -16,8 +16,12 @@ CHECK_STORAGE_OP = "mesh_check_storage"
 """Client to scheduler: fail unless the driver can store a named job."""
 NOTE_RELEASES_OP = "mesh_note_releases"
 """Scheduler to worker: remember the releases of datasets that the driver has not stored."""
+NOTE_FORGOTTEN_OP = "mesh-note-forgotten"
+"""Scheduler to worker: remember that no dataset from before ``run_id`` needs these ``keys`` any longer."""
+MAX_FORGOTTEN_KEYS = 10_000
+"""The number of these keys that a worker keeps."""
 RECALL_OP = "mesh_recall"
-"""Scheduler to worker: return these releases, the environment variables and the names of the plugins."""
+"""Scheduler to worker: return these notes, the environment variables and the names of the plugins."""
 
 SHARED_INPUT_ANNOTATION = "mesh-shared-input"
 """Marks a value that many tasks of a notebook read. Each node retains its replica."""

@@ -97,9 +97,7 @@ class Adoption:
         self.awaits_datasets: Callable[[], bool] = bool
         """Whether the published datasets of the previous scheduler are still being restored."""
         self.keys_defined: Hook[Collection[Key]] = Hook()
-        """Called with the keys of each graph that no scheduler has accepted yet, before Dask creates its tasks."""
-        self.keys_superseded: Hook[Collection[Key]] = Hook()
-        """Called with the keys of restored tasks, if a later generation of these keys is about to be restored."""
+        """Called with the keys that a graph may use for a new computation, before Dask creates its tasks."""
         self.inventory_received: Hook[WorkerState, Inventory] = Hook()
         self.process_attached: Hook[Key, int, str, str] = Hook()
         """Called with the key, run ID, process name and worker address of an adopted task that can migrate."""
@@ -264,9 +262,12 @@ class Adoption:
     def before_new_tasks(self, keys: Collection[Key]) -> None:
         """Discard the held work for the keys that a new graph defines."""
         if not self._restoring:
-            self.keys_defined(keys)
-            if self._has_work:
-                self._discard(self._add_dependents(keys))
+            self._redefine(keys)
+
+    def _redefine(self, keys: Collection[Key]) -> None:
+        self.keys_defined(keys)
+        if self._has_work:
+            self._discard(self._add_dependents(keys))
 
     def _add_dependents(self, keys: Collection[Key]) -> set[Key]:
         """Return `keys` and all their dependents. Dask keeps the old definition of a key while it has a dependent."""
@@ -351,12 +352,10 @@ class Adoption:
             referenced = {*keys, *tasks, *(dependency for task in tasks.values() for dependency in task.dependencies)}
             known = {key: known[key] for key in known.keys() & referenced}
             await self.wait_for_workers()
-            self._supersede(tasks, known)
             await self._wait_for_data(client, tasks, active, abandoned, known)
         finally:
             self._pending_restores -= 1
 
-        self._supersede(tasks, known)
         self._discard_attempts(abandoned)
         # Without a generation, nothing shows that a result belongs to this use of its key.
         self._discard_results(referenced.difference(known))
@@ -393,11 +392,7 @@ class Adoption:
     def _supersede(self, tasks: Tasks, generations: Mapping[Key, int]) -> None:
         """Release the tasks of an earlier use of these keys. A stored graph may have restored them."""
         existing = self.generations.get_by_key({*tasks, *generations})
-        if outdated := [key for key, generation in existing.items() if generation < generations.get(key, 0)]:
-            self.keys_superseded(outdated)
-        if unaccepted := [key for key in existing if key not in generations]:
-            self.keys_defined(unaccepted)
-        self._discard(self._add_dependents([*outdated, *unaccepted]))
+        self._redefine([key for key, generation in existing.items() if generation < generations.get(key, math.inf)])
 
     def _is_available(self, key: Key) -> bool:
         return (ts := self._scheduler.tasks.get(key)) is not None and ts.state != "released"
@@ -415,11 +410,12 @@ class Adoption:
     ) -> None:
         """Claim the held results, and wait for the needed values that no graph defines."""
         start = time.monotonic()
-        self.claim(generations)
-        while any(
-            not self._is_defined(tasks, key) and key not in abandoned
-            for key in find_needed(tasks, keys, self._is_available)
-        ):
+        while True:
+            self._supersede(tasks, generations)
+            self.claim(generations)
+            needed = find_needed(tasks, keys, self._is_available)
+            if all(self._is_defined(tasks, key) or key in abandoned for key in needed):
+                return
             nodes = self._registry.nodes
             is_late = any(name in nodes and nodes[name].health is not Health.DEAD for name in self._absent_nodes)
             if client in self._scheduler.client_comms and self.awaits_datasets():  # A dataset may define the key.
@@ -427,7 +423,6 @@ class Adoption:
             if time.monotonic() - start > (MAX_DATA_WAIT if is_late else MIN_DATA_WAIT):
                 return
             await asyncio.sleep(10 * POLL_INTERVAL)
-            self.claim(generations)
 
     def _discard_shuffles(self, tasks: Tasks, keys: Collection[Key]) -> set[Key]:
         """Discard and return the tasks that belong to a shuffle run of a previous scheduler."""

@@ -142,7 +142,6 @@ async def serve(
         )
         batches = FireAndForgetBatches(plugin.adapter, datasets, plugin.allocation.reporter.set_detached_tasks)
         plugin.recovery.adoption.keys_defined.connect(batches.release_reused)
-        plugin.recovery.adoption.keys_superseded.connect(lambda keys: batches.release_reused(keys, have_ended=True))
         link.handlers |= {"named-jobs": datasets.describe_jobs, "cancel-named-job": datasets.cancel_job}
         if configuration.previous_starts:
             scheduler.workspace.expect_clients(lambda: plugin.recovery.adoption.holding)

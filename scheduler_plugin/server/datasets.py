@@ -11,8 +11,9 @@ import errno
 import logging
 import secrets
 import time
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping, Sequence
 from contextlib import suppress
+from itertools import islice
 from typing import Any
 
 from dask.typing import Key
@@ -22,7 +23,13 @@ from distributed.protocol.serialize import ToPickle
 from computemesh import config
 from computemesh.exceptions import RequestRejectedError, SerializationError
 from computemesh.protocol.cluster_storage import EndReason, StoredEntry
-from computemesh.protocol.dask_extensions import CHECK_STORAGE_OP, NOTE_RELEASES_OP, RECALL_OP
+from computemesh.protocol.dask_extensions import (
+    CHECK_STORAGE_OP,
+    MAX_FORGOTTEN_KEYS,
+    NOTE_FORGOTTEN_OP,
+    NOTE_RELEASES_OP,
+    RECALL_OP,
+)
 from computemesh.protocol.failover import GENERATIONS_FIELD, GraphGenerations
 from computemesh.scheduler_plugin.compat.adapter import SchedulerAdapter
 from computemesh.scheduler_plugin.compat.datasets import StoredGraph, clear_failures, extract_graph, hold_or_fail
@@ -60,6 +67,8 @@ PUBLISH_TIMEOUT = 10.0
 """Seconds for which a submission waits for an unavailable driver. This covers a change of leader."""
 RELEASE_TIMEOUT = 2.0
 """Seconds for which a release waits for the driver, before it relies on the workers."""
+NOTE_COPIES = 8
+"""The number of workers that get a note of forgotten keys."""
 STABLE_UPTIME = 60.0
 """Seconds after its resumption from which a dataset is not blamed for the end of its scheduler."""
 ISOLATION_PERIOD = 5.0
@@ -99,6 +108,7 @@ class DurableDatasets:
         self._noted_releases: dict[str, list[Key] | None] = {}
         """The cancelled keys by entry, or None for a released dataset, as last sent to the workers."""
         self._recalled_releases: list[tuple[str, list[Key] | None]] = []
+        self._recalled_forgotten: set[tuple[Key, int]] = set()
         self._lacking_variables: list[tuple[Dataset, list[Key]]] = []
         """The datasets that wait for environment variables, and their keys that have failed for this reason."""
         self._resume_lock = asyncio.Lock()
@@ -176,14 +186,13 @@ class DurableDatasets:
         new = []
         for name, own_keys, own_data in zip(names, keys, data, strict=True):
             graph = extract_graph(self._scheduler, own_keys, self._adoption.generations.get)
-            generations = self._adoption.generations.get_by_key(own_keys)
+            generations = {key: graph.generations[key] for key in own_keys if key in graph.generations}
+            status = DatasetStatus(0, is_batch=is_batch, created_at=next_run_id())
             try:
                 frames = await asyncio.to_thread(serialize, graph)
             except Exception as error:
                 raise SerializationError(f"Cannot store the graph of {name!r}: {error}") from None
-            new.append(
-                (Dataset("", DatasetStatus(0, is_batch=is_batch), name, own_keys, own_data, generations), frames)
-            )
+            new.append((Dataset("", status, name, own_keys, own_data, generations), frames))
 
         async def publish() -> None:
             for name in names:
@@ -263,6 +272,23 @@ class DurableDatasets:
             dataset.cancelled.update(keys)
             self._changed.add(dataset)
             self._wake.set()
+        if self._changed or self._deleted or self._publishing:
+            generations = self._adoption.generations.get_by_key(keys)
+            asyncio.get_running_loop().call_soon(self._note_forgotten, generations, next_run_id())
+
+    def _note_forgotten(self, released: Mapping[Key, int], run_id: int) -> None:
+        """Tell the workers which keys a release has freed for another use, while the stored datasets still list them.
+
+        Otherwise the next scheduler could mix a stored graph with the new definitions of its keys.
+        """
+        current, datasets = self._adoption.generations.get_by_key(released), self._datasets.values()
+        forgotten = (key for key, generation in released.items() if current.get(key) != generation)
+        # A dataset that is not resumed yet does not hold its keys.
+        unwanted = (key for key in forgotten if not any(dataset.wants(key) for dataset in datasets))
+        if keys := list(islice(unwanted, MAX_FORGOTTEN_KEYS)):
+            workers = sorted(self._scheduler.workers.values(), key=lambda ws: ws.last_seen, reverse=True)
+            for ws in workers[:NOTE_COPIES]:
+                self._scheduler.worker_send(ws.address, {"op": NOTE_FORGOTTEN_OP, "keys": keys, "run_id": run_id})
 
     def _on_cancel(self, keys: Collection[Key]) -> None:
         if not self.restored.is_set():  # The datasets do not hold their keys yet.
@@ -353,6 +379,7 @@ class DurableDatasets:
         """Get a worker's state from the previous scheduler, and send it the restored plugins that it lacks."""
         for reply in (await self._ask_workers({"op": RECALL_OP}, [worker], timeout=None)).values():
             self._recalled_releases += reply["releases"].items()
+            self._recalled_forgotten.update(reply["forgotten"])
             self._apply_recalled_releases()
             for name, plugin in self._previous_settings.worker_plugins.items():
                 if name not in reply["plugins"] and name in self._scheduler.worker_plugins:
@@ -368,6 +395,11 @@ class DurableDatasets:
                 self._remove(dataset, "released")
             elif not dataset.cancelled.issuperset(cancelled):
                 self._scheduler.client_releases_keys(cancelled, dataset.client)
+        is_later = self._adoption.generations.is_current
+        for dataset in self._datasets.values():
+            created_at = dataset.status.created_at
+            if keys := [key for key, at in self._recalled_forgotten if dataset.wants(key) and is_later(at, created_at)]:
+                self._scheduler.client_releases_keys(keys, dataset.client)
 
     async def _restore(self, entries: dict[str, StoredEntry]) -> None:
         self._has_shared_entries = True

@@ -103,23 +103,21 @@ class FireAndForgetBatches:
                     await self._wake.wait()
             self._wake.clear()
 
-    def release_reused(self, keys: Collection[Key], have_ended: bool = False) -> None:
-        """Release the ended tasks that keep these keys in use. Otherwise a new graph would get their old results.
-
-        `have_ended` means that they ended on a previous scheduler, which could not record that.
-        """
+    def release_reused(self, keys: Collection[Key]) -> None:
+        """Release the ended tasks that keep these keys in use. Otherwise a new graph would get their old results."""
         tasks = self._scheduler.tasks
         owners = [HOLDER, *(batch.client for batch in self._datasets.batches)]
         if len(owners) == 1 and not self._scheduler.clients[HOLDER].wants_what:
             return
         pending, ended = [tasks[key] for key in keys if key in tasks], set()
         while pending:
-            if (ts := pending.pop()) not in ended and (have_ended or self._has_ended(ts.key)):
+            if (ts := pending.pop()) not in ended and self._has_ended(ts.key):
                 ended.add(ts)
                 pending += ts.dependents
-        for owner in owners:
-            if released := [ts.key for ts in ended & self._scheduler.clients[owner].wants_what]:
-                self._scheduler.client_releases_keys(released, owner)
+        released = {owner: [ts.key for ts in ended & self._scheduler.clients[owner].wants_what] for owner in owners}
+        for owner in filter(released.get, owners):
+            self._scheduler.client_releases_keys(released[owner], owner)
+        self._hold([key for keys in released.values() for key in keys])  # Another client still needs these.
 
     def _has_ended(self, key: Key) -> bool:
         return (ts := self._scheduler.tasks.get(key)) is None or ts.state in ("memory", "erred", "released")
@@ -133,17 +131,14 @@ class FireAndForgetBatches:
             self._scheduler.client_releases_keys(keys, HOLDER)
 
     async def _remove_ended(self) -> None:
-        has_changes = False
         for batch in self._datasets.batches:
             if not batch.lacks_variables and (ended := list(filter(self._has_ended, batch.wanted))):
-                has_changes = True
                 self._log_losses(ended)
                 self._hold(ended)
                 self._scheduler.client_releases_keys(ended, batch.client)
             if not batch.wanted:
                 self._datasets.remove_batch(batch)
-        if has_changes:
-            await self._datasets.save_releases()
+        await self._datasets.save_releases()
 
     def _log_losses(self, keys: Collection[Key]) -> None:
         """Log the tasks that a restart has failed. They may have no client that could raise the error."""

@@ -53,6 +53,8 @@ class DatasetStatus(msgspec.Struct):
     """Increases when a scheduler ends while the dataset is not stable."""
     is_batch: bool = False
     """Whether the dataset is a batch of fire-and-forget tasks, which is not published."""
+    created_at: int = 0
+    """The value of the counter of run IDs when the graph was read."""
 
 
 @dataclass(eq=False)
@@ -85,6 +87,10 @@ class Dataset:
     def wanted(self) -> list[Key]:
         """The keys that are not cancelled."""
         return [key for key in self.keys if key not in self.cancelled]
+
+    def wants(self, key: Key) -> bool:
+        """Return whether `key` is a key of the dataset that is not cancelled."""
+        return key in self.generations and key not in self.cancelled
 
     def serialize_description(self) -> list[memoryview]:
         """Return the frames of the name, keys, data and generations."""

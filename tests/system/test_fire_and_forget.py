@@ -172,6 +172,37 @@ def test_key_of_ended_task_can_be_reused(harness, gate, start):
     finish(process)
 
 
+def test_ended_task_does_not_use_redefined_input(harness, gate, start):
+    process = start(
+        """
+        source = client.submit(abs, 0, key="reused")
+        distributed.fire_and_forget(first := client.submit(step, source))
+        pause()
+        first.result()
+        del source, first
+        client.run_on_scheduler(int)
+        source = client.submit(abs, 1, key="reused")
+        source.result()
+        pause()
+        client.list_datasets()  # This waits for the batch.
+        assert (source.result(), client.submit(step, 2).result()) == (1, 2)
+        """
+    )
+    wait_for_pause(process)
+    wait_for(lambda: count_batches(harness), "the batch")
+    scheduler = harness.scheduler_process()
+    harness.processes[DRIVER].send_signal(signal.SIGSTOP)  # The end of the task cannot be stored.
+    print(file=process.stdin, flush=True)
+    gate.open()
+    wait_for_pause(process)
+    kill(scheduler)
+    harness.stop(DRIVER, signal.SIGKILL)
+    harness.start_driver()
+    finish(process)
+    wait_for(lambda: not count_batches(harness), "the removal of the batch")
+    assert gate.started == [0, 2]
+
+
 def test_tasks_of_kernel_and_task_survive(harness, gate, run):
     run(
         """
