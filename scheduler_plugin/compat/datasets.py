@@ -49,8 +49,8 @@ def extract_graph(scheduler: Scheduler, keys: Iterable[Key], get_generation: Cal
     return StoredGraph(tasks, dict(annotations), {key: rank for rank, key in enumerate(order)}, generations)
 
 
-def hold_or_fail(scheduler: Scheduler, keys: Collection[Key], client: str, message: str) -> list[Key]:
-    """Make `client` want `keys`. Those without a task fail with `SchedulerRestartedError`, and are returned."""
+def hold_or_fail(scheduler: Scheduler, keys: Collection[Key], client: str, message: str) -> None:
+    """Make `client` want `keys`. Those without a task fail with `SchedulerRestartedError`."""
     missing = [key for key in dict.fromkeys(keys) if key not in scheduler.tasks]
     for key in missing:
         ts = scheduler.new_task(key, make_placeholder(key, message), "released")  # `Future.retry` runs this task.
@@ -58,12 +58,3 @@ def hold_or_fail(scheduler: Scheduler, keys: Collection[Key], client: str, messa
         set_error(ts, SchedulerRestartedError(message))
     scheduler.client_desires_keys(keys, client)
     scheduler.transitions(dict.fromkeys(missing, "erred"), f"mesh-resume-{time.time()}")
-    return missing
-
-
-def clear_failures(scheduler: Scheduler, keys: Iterable[Key]) -> list[Key]:
-    """Let a graph define the keys that `hold_or_fail` has failed. Return those that must then be retried."""
-    failed = [ts for ts in map(scheduler.tasks.get, keys) if ts is not None and ts.state == "erred"]
-    for ts in failed:
-        ts.run_spec = ts.priority = None
-    return [ts.key for ts in failed]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 import time
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
@@ -160,6 +160,24 @@ def is_placeholder(ts: TaskState) -> bool:
 def set_error(ts: TaskState, error: Exception) -> None:
     """Prepare a released task for its transition to ``erred``."""
     ts.exception, ts.exception_text, ts.exception_blame = pickle.dumps(error), str(error), ts
+
+
+def clear_placeholders(scheduler: Scheduler, keys: Iterable[Key]) -> list[Key]:
+    """Let a graph define the placeholders among `keys`. Release the tasks that they have failed, without starting any.
+
+    Return the released keys that a client wants.
+    """
+    known = [ts for ts in map(scheduler.tasks.get, keys) if ts is not None]
+    pending = [ts for ts in known if ts.state in ("erred", "released") and is_placeholder(ts)]
+    for ts in pending:
+        ts.run_spec = ts.priority = None
+    wanted, stimulus_id = [], f"mesh-restore-{time.time()}"
+    while pending:
+        if (ts := pending.pop()).state == "erred":
+            scheduler.send_all(*scheduler._transition(ts.key, "released", stimulus_id)[1:])
+            pending += ts.dependents
+            wanted += [ts.key] if ts.who_wants else []
+    return wanted
 
 
 def turn_into_data(ts: TaskState) -> None:

@@ -356,6 +356,7 @@ class Adoption:
         finally:
             self._pending_restores -= 1
 
+        retried = restore.clear_placeholders(scheduler, tasks)  # An earlier restore lacked these definitions.
         self._discard_attempts(abandoned)
         # Without a generation, nothing shows that a result belongs to this use of its key.
         self._discard_results(referenced.difference(known))
@@ -378,7 +379,7 @@ class Adoption:
             restore.set_error(scheduler.tasks[key], SchedulerRestartedError(lost[key]))
             recommendations[key] = "erred"
         scheduler.transitions(recommendations, f"mesh-restore-{time.time()}")
-        self._start(active)
+        self._start({*active, *retried})
         # Another client may still need a value that cannot be computed again, so such a value stays held.
         self._discard(
             [key for key in tasks if key in active or (key in scheduler.tasks and scheduler.tasks[key].waiters)]
@@ -463,7 +464,7 @@ class Adoption:
 
     def _start(self, keys: Iterable[Key]) -> None:
         tasks = self._scheduler.tasks
-        released = [tasks[key] for key in keys if tasks[key].state == "released"]
+        released = [ts for ts in map(tasks.get, keys) if ts is not None and ts.state == "released"]
         # Dask applies the last recommendation first.
         released.sort(key=task_state.get_priority, reverse=True)
         self._scheduler.transitions({ts.key: "waiting" for ts in released}, f"mesh-restore-{time.time()}")

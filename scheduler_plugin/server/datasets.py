@@ -32,7 +32,7 @@ from computemesh.protocol.dask_extensions import (
 )
 from computemesh.protocol.failover import GENERATIONS_FIELD, GraphGenerations
 from computemesh.scheduler_plugin.compat.adapter import SchedulerAdapter
-from computemesh.scheduler_plugin.compat.datasets import StoredGraph, clear_failures, extract_graph, hold_or_fail
+from computemesh.scheduler_plugin.compat.datasets import StoredGraph, extract_graph, hold_or_fail
 from computemesh.scheduler_plugin.compat.restore import next_run_id
 from computemesh.scheduler_plugin.diagnostics.named_jobs import cancel_named_job, describe_named_jobs
 from computemesh.scheduler_plugin.recovery.adoption import Adoption
@@ -109,8 +109,6 @@ class DurableDatasets:
         """The cancelled keys by entry, or None for a released dataset, as last sent to the workers."""
         self._recalled_releases: list[tuple[str, list[Key] | None]] = []
         self._recalled_forgotten: set[tuple[Key, int]] = set()
-        self._lacking_variables: list[tuple[Dataset, list[Key]]] = []
-        """The datasets that wait for environment variables, and their keys that have failed for this reason."""
         self._resume_lock = asyncio.Lock()
         self._early_cancellations: set[Key] = set()
 
@@ -458,13 +456,14 @@ class DurableDatasets:
         return self._previous_settings.variables.difference(self._variables.values)
 
     async def _resume_with_variables(self) -> None:
-        if not self._lacking_variables:
+        if not any(dataset.lacks_variables for dataset in self._datasets.values()):
             return
         async with self._resume_lock:
-            while self._lacking_variables and not self._get_missing_variables():
-                await self._resume(*self._lacking_variables.pop(0))
+            for dataset in list(self._datasets.values()):
+                if dataset.lacks_variables and not self._get_missing_variables():
+                    await self._resume(dataset)
 
-    async def _resume(self, dataset: Dataset, failed: Collection[Key] = ()) -> None:
+    async def _resume(self, dataset: Dataset) -> None:
         """Submit the graph of a dataset. If that is impossible, keep its results and fail its other keys."""
         missing = self._get_missing_variables()
         if dataset.status.blame >= 2 * config.get("clusters.max-scheduler-restarts"):
@@ -476,29 +475,28 @@ class DurableDatasets:
         elif missing:
             names = format_names(sorted(missing))
             problem = f"no worker has kept the environment variables {names}. Call `mesh.set_env_vars` to continue."
-            self._lacking_variables.append((dataset, self._fail(dataset, problem)))
+            self._fail(dataset, problem)
             dataset.lacks_variables = True
             logger.warning("Cannot resume %s yet, because %s", dataset.label, problem)
         else:
             try:
-                await self._submit(dataset, failed)
+                await self._submit(dataset)
             except Exception as error:  # Unpickling runs user code.
                 logger.exception("Cannot resume %s", dataset.label)
                 self._fail(dataset, f"its graph cannot be loaded ({type(error).__name__}: {error}). Submit it again.")
                 self._set_stable(dataset)
             dataset.lacks_variables = False
 
-    def _fail(self, dataset: Dataset, problem: str) -> list[Key]:
+    def _fail(self, dataset: Dataset, problem: str) -> None:
         text = f"The scheduler was restarted, and {dataset.label} was not resumed, because {problem}"
-        if not self._is_current(dataset):
-            return []
-        self._adoption.claim(dataset.generations)
-        return hold_or_fail(self._scheduler, dataset.wanted, dataset.client, text)
+        if self._is_current(dataset):
+            self._adoption.claim(dataset.generations)
+            hold_or_fail(self._scheduler, dataset.wanted, dataset.client, text)
 
     def _is_current(self, dataset: Dataset) -> bool:
         return self._datasets.get(dataset.client) is dataset
 
-    async def _submit(self, dataset: Dataset, failed: Collection[Key]) -> None:
+    async def _submit(self, dataset: Dataset) -> None:
         data, status = await self._storage.read(dataset.graph), dataset.status
         if not self._is_current(dataset):
             return
@@ -516,7 +514,6 @@ class DurableDatasets:
             "internal_priority": graph.order,
             GENERATIONS_FIELD: GraphGenerations(next_run_id(), graph.generations),
         }
-        retried = clear_failures(self._scheduler, graph.tasks.keys() & failed)
         graphs = [Graph(message, graph.tasks, graph.annotations)]
         await self._adoption.restore(dataset.client, graphs, dataset.wanted, dataset.generations)
         if not self._is_current(dataset):
@@ -525,8 +522,6 @@ class DurableDatasets:
             return
         if dataset.cancelled:  # This includes the keys that were cancelled in the meantime.
             self._scheduler.client_releases_keys(list(dataset.cancelled), dataset.client)
-        if retried := [key for key in retried if key in self._scheduler.tasks]:
-            self._scheduler.stimulus_retry(retried)
         tasks = map(self._scheduler.tasks.get, graph.tasks)
         unfinished = [ts.key for ts in tasks if ts is not None and ts.state not in ("memory", "erred", "released")]
         if not unfinished or (status.blame > 1 and await self._wait_for_progress(unfinished, ISOLATION_PERIOD)):
