@@ -173,6 +173,8 @@ class MeshPlugin(SchedulerPlugin):
             before_secession=(adoption.record_secession,),
             before_new_tasks=(adoption.before_new_tasks,),
             before_scatter=(adoption.before_scatter,),
+            before_replication=(adoption.wait_for_deletion,),
+            before_replica_released=(adoption.record_deletion,),
             after_replica_added=(adoption.generations.label_replica,),
             before_graph=(self.jobs.record_source,),
             before_status_report=(lifecycle.eligibility.record_status,),

@@ -92,6 +92,9 @@ class SchedulerListeners:
     """Called with the keys that a graph defines."""
     before_scatter: Sequence[Callable[[Mapping[Key, Collection[str]]], None]]
     """Called with the workers that have received each key."""
+    before_replication: Sequence[Callable[[str, Collection[Key]], Awaitable[None]]]
+    """Awaited with a worker's address and the keys that a broadcast or a rebalance copies to it."""
+    before_replica_released: Sequence[MessageFilter]
     after_replica_added: Sequence[Callable[[TaskState, WorkerState], None]]
     """Called when a worker has received a value that it has not computed."""
     before_graph: Sequence[Callable[[tuple[SourceCode, ...]], None]]
@@ -322,7 +325,7 @@ class SchedulerAdapter:
         scheduler, patches = self.scheduler, self.patches
         original_remove = scheduler.remove_worker
         original_create = scheduler._create_taskstate_from_graph
-        original_update = scheduler.update_data
+        original_update, original_gather = scheduler.update_data, scheduler.gather_on_worker
         original_heartbeat = scheduler.handlers["heartbeat_worker"]
         original_status = scheduler.stream_handlers["worker-status-change"]
         original_who_has = scheduler.stream_handlers["request-refresh-who-has"]
@@ -346,6 +349,11 @@ class SchedulerAdapter:
             for listener in listeners.before_scatter:
                 listener(who_has)
             original_update(who_has=who_has, **details)
+
+        async def gather_on_worker(worker_address: str, who_has: dict[Key, list[str]]) -> object:
+            for listener in listeners.before_replication:
+                await listener(worker_address, who_has)
+            return await original_gather(worker_address, who_has)
 
         def add_replica(ts: TaskState, ws: WorkerState) -> None:
             self.original.add_replica(ts, ws)
@@ -374,6 +382,7 @@ class SchedulerAdapter:
         patches.patch_method(scheduler, "_create_taskstate_from_graph", create_tasks)
         patches.patch_method(scheduler, "add_replica", add_replica)
         patches.patch_method(scheduler, "update_data", update_data)
+        patches.patch_method(scheduler, "gather_on_worker", gather_on_worker)
         patches.patch_handler(scheduler.handlers, "update_data", update_data)
         patches.patch_handler(scheduler.handlers, "unregister", remove_worker)
         patches.patch_handler(scheduler.handlers, "heartbeat_worker", handle_heartbeat)
@@ -383,6 +392,7 @@ class SchedulerAdapter:
         self._filter_stream("task-erred", listeners.before_task_erred)
         self._filter_stream("reschedule", listeners.before_reschedule)
         self._filter_stream("long-running", listeners.before_secession)
+        self._filter_stream("release-worker-data", listeners.before_replica_released)
 
     def _filter_stream(self, op: str, filters: Sequence[MessageFilter]) -> None:
         original = self.scheduler.stream_handlers[op]

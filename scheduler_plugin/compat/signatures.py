@@ -35,6 +35,7 @@ SIGNATURES: dict[type, dict[str, str]] = {
         "decide_worker_rootish_queuing_disabled": "self, ts",
         "decide_worker_rootish_queuing_enabled": "self",
         "gather": "self, keys, serializers",
+        "gather_on_worker": "self, worker_address, who_has",
         "handle_long_running": "self, key, worker, run_id, compute_duration, stimulus_id",
         "handle_request_refresh_who_has": "self, keys, worker, stimulus_id",
         "handle_task_erred": "self, key, stimulus_id, msg",

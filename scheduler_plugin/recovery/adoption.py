@@ -91,6 +91,8 @@ class Adoption:
         """The held attempts."""
         self._results: dict[WorkerState, dict[Key, StoredResult]] = {}
         """The held results."""
+        self._deleting: dict[str, set[Key]] = {}
+        """The held results that a scatter has replaced, by worker address, until the worker has deleted them."""
         self.generations = Generations(adapter)
         self.awaits_clients: Callable[[], bool] = bool
         """Whether a client of the previous scheduler may still return."""
@@ -169,6 +171,7 @@ class Adoption:
         """Forget the worker's held work."""
         self._running = {key: entry for key, entry in self._running.items() if entry[0].address != address}
         self._results = {ws: results for ws, results in self._results.items() if ws.address != address}
+        self._deleting.pop(address, None)
 
     def _add_results(self, ws: WorkerState, results: Iterable[StoredResult]) -> None:
         scheduler, unwanted = self._scheduler, []
@@ -474,17 +477,34 @@ class Adoption:
         scheduler = self._scheduler
         for ws, held in self._results.items():
             replaced = [held.pop(key).key for key in held.keys() & who_has.keys()]
-            restore.free_keys(scheduler, ws.address, [key for key in replaced if ws.address not in who_has[key]])
+            self._delete(ws, [key for key in replaced if ws.address not in who_has[key]])
+        running = {key: self._running[key][0] for key in self._running.keys() & who_has.keys()}
+        self._discard_attempts(key for key, ws in running.items() if ws.address not in who_has[key])
         for ts in [scheduler.tasks[key] for key in who_has.keys() & scheduler.tasks.keys()]:
             if restore.is_placeholder(ts):
                 restore.turn_into_data(ts)
             elif not ts.waiters and ts.who_wants == {scheduler.clients.get(HOLDER)}:
                 for ws in [ws for ws in ts.who_has or () if ws.address not in who_has[ts.key]]:
                     scheduler.remove_replica(ts, ws)
-                    restore.free_keys(scheduler, ws.address, [ts.key])
+                    self._delete(ws, [ts.key])
             else:
                 continue
             self.generations.assign({ts.key: restore.next_run_id()})
+
+    def _delete(self, ws: WorkerState, keys: Collection[Key]) -> None:
+        restore.free_keys(self._scheduler, ws.address, keys)
+        self._deleting.setdefault(ws.address, set()).update(keys)
+
+    def record_deletion(self, message: WorkerMessage) -> None:
+        """Note that a worker has deleted a value."""
+        if keys := self._deleting.get(message["worker"]):
+            keys.discard(message["key"])
+
+    async def wait_for_deletion(self, address: str, keys: Collection[Key]) -> None:
+        """Return when a worker has deleted its replaced values of `keys`. Until then, it would not fetch new ones."""
+        deadline = time.monotonic() + MAX_DATA_WAIT
+        while not self._deleting.get(address, set()).isdisjoint(keys) and time.monotonic() < deadline:  # noqa: ASYNC110
+            await asyncio.sleep(POLL_INTERVAL)
 
 
 def _list_keys(graph: Graph) -> set[Key]:
