@@ -1,31 +1,130 @@
-"""Restoring graphs of different generations on one scheduler."""
+"""Restoring the graphs and the work of a previous scheduler."""
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import AsyncIterator
+
 import pytest
-from dask._task_spec import Task
+from dask._task_spec import Task, TaskRef
 from distributed import Future
 
-from computemesh.protocol.failover import GENERATIONS_FIELD
+from computemesh.exceptions import SchedulerRestartedError
+from computemesh.protocol.failover import GENERATIONS_FIELD, INVENTORY_KEY, Inventory, StoredResult
+from computemesh.scheduler_plugin.allocation.demand import TASK_CLIENT_PREFIX
+from computemesh.scheduler_plugin.compat import restore
+from computemesh.scheduler_plugin.recovery import adoption
 from computemesh.scheduler_plugin.recovery.graphs import Graph
+from computemesh.scheduler_plugin.server.failover import SchedulerFailover
 from computemesh.testing import async_wait_for
-from tests.scheduler_plugin.real_mesh import mesh, node
+from tests.scheduler_plugin.real_mesh import Mesh, mesh, node
+
+BARRIER = "shuffle-barrier-1"
 
 
-def make_graph(value: int, generation: int | None) -> Graph:
-    message = {"keys": ["x"], "span_metadata": {"collections": []}, GENERATIONS_FIELD: generation and (generation, {})}
-    return Graph(message, {"x": Task("x", abs, value)}, {})
+@pytest.fixture
+async def cluster(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Mesh]:
+    monkeypatch.setattr(adoption, "MIN_DATA_WAIT", 0)
+    restore.next_run_id(), restore.next_run_id()  # The tests' run IDs and generations precede this scheduler.
+    async with mesh("desk", "rack", nodes=[node("desk"), node("rack")]) as cluster:
+        yield cluster
 
 
-@pytest.mark.parametrize(("generation", "expected"), [(1, 10), (2, 20), (None, 20)])
-async def test_later_generation_replaces_stored_task(generation, expected):
-    async with mesh("desk", nodes=[node("desk")]) as cluster:
-        adoption, scheduler = cluster.plugin.recovery.adoption, cluster.scheduler
-        await adoption.restore("stored", [make_graph(10, 1)], ["x"], {})
-        await async_wait_for(lambda: scheduler.tasks["x"].state == "memory")
-        for hook in (adoption.keys_superseded, adoption.keys_defined):
-            hook.connect(lambda keys: scheduler.client_releases_keys(keys, "stored"))
-        future = Future("x", cluster.client)
-        progress = await adoption.restore(cluster.client.id, [make_graph(20, generation)], ["x"], {})
-        assert await future == expected
-        assert progress.generations.older == {}
+def make_graph(generation: int | None, *tasks: Task, **older: int) -> Graph:
+    """Return a graph whose output is the last task."""
+    message = {"keys": [tasks[-1].key], "span_metadata": {"collections": []}}
+    generations = None if generation is None else (generation, older)
+    return Graph({**message, GENERATIONS_FIELD: generations}, {task.key: task for task in tasks}, {})
+
+
+async def restore_client(cluster: Mesh, *graphs: Graph, client: str = "") -> adoption.Progress:
+    keys = [key for graph in graphs for key in graph.message["keys"]]
+    return await cluster.plugin.recovery.adoption.restore(client or cluster.client.id, graphs, keys, {})
+
+
+def register_result(cluster: Mesh, name: str, key: str, value: int) -> None:
+    """Let a worker report a result from a previous scheduler."""
+    worker = cluster.workers[name]
+    worker.update_data({key: value})
+    worker.batched_stream.buffer.clear()  # The worker would report the value as new.
+    results = [tuple(StoredResult(key, 1, 28, "int", actor=False))]
+    ws = cluster.scheduler.workers[worker.address]
+    ws.extra[INVENTORY_KEY] = Inventory(results=results, running=[], plugins=[], clients=[], names=[])
+    cluster.plugin.recovery.adoption.on_worker_added(ws)
+    del ws.extra[INVENTORY_KEY]  # This worker has no handlers for failover.
+
+
+@pytest.mark.parametrize(("generation", "expected"), [(0, 10), (1, 20), (None, 20)])
+async def test_later_generation_replaces_stored_task(cluster, generation, expected):
+    scheduler = cluster.scheduler
+    await restore_client(cluster, make_graph(0, Task("x", abs, 10)), client="stored")
+    await async_wait_for(lambda: scheduler.tasks["x"].state == "memory")
+    cluster.plugin.recovery.adoption.keys_defined.connect(lambda keys: scheduler.client_releases_keys(keys, "stored"))
+    future = Future("x", cluster.client)
+    progress = await restore_client(cluster, make_graph(generation, Task("x", abs, 20)))
+    assert await future == expected
+    assert progress.generations.older == {}
+
+
+async def test_late_copy_of_adopted_result_is_kept(cluster):
+    register_result(cluster, "desk", "x", 7)
+    await restore_client(cluster, make_graph(1, Task("x", abs, 10)))
+    register_result(cluster, "rack", "x", 7)
+    assert {ws.name for ws in cluster.scheduler.tasks["x"].who_has} == {"desk", "rack"}
+
+
+async def test_late_copy_of_recomputed_result_is_deleted(cluster):
+    future = Future("x", cluster.client)
+    await restore_client(cluster, make_graph(1, Task("x", abs, 10)))
+    assert await future == 10
+    (late,) = cluster.workers.keys() - cluster.count_results([future])
+    register_result(cluster, late, "x", 7)
+    assert late not in cluster.count_results([future])
+    await async_wait_for(lambda: "x" not in cluster.workers[late].data)
+
+
+async def test_restarted_shuffle_keeps_its_generation(cluster):
+    tasks = Task("transfer", abs, 1), Task(BARRIER, abs, TaskRef("transfer")), Task("x", abs, TaskRef(BARRIER))
+    cluster.scheduler.remove_plugin("shuffle")  # The tasks only have the shape of a shuffle.
+    future = Future("x", cluster.client)
+    await restore_client(cluster, make_graph(1, *tasks))
+    register_result(cluster, "desk", "x", 7)
+    assert await future == 1
+    assert cluster.plugin.recovery.adoption.generations.get_by_key(["x"]) == {"x": 1}
+
+
+async def test_later_client_defines_lost_input(cluster):
+    first, second = Future("first", cluster.client), Future("second", cluster.client)
+    await restore_client(cluster, make_graph(1, Task("first", abs, TaskRef("x")), x=0))
+    with pytest.raises(SchedulerRestartedError):
+        await first
+    await restore_client(cluster, make_graph(0, Task("x", abs, -3), Task("second", abs, TaskRef("x"))))
+    assert [await second, await first] == [3, 3]
+
+
+async def test_broadcast_waits_for_deletion_of_held_value(cluster, monkeypatch):
+    register_result(cluster, "rack", "x", 1)
+    rack, delayed = cluster.workers["rack"], []
+    free_keys = rack.stream_handlers["free-keys"]
+    monkeypatch.setitem(rack.stream_handlers, "free-keys", lambda **message: delayed.append(message))
+    futures = await cluster.client.scatter({"x": 2}, workers=["desk"])
+    replication = asyncio.create_task(cluster.scheduler.replicate(keys=["x"]))
+    await async_wait_for(lambda: delayed)
+    free_keys(**delayed[0])
+    await replication
+    assert (rack.data.get("x"), cluster.count_results(futures.values())) == (2, {"desk": 1, "rack": 1})
+
+
+async def test_graph_of_task_waits_for_other_clients(cluster):
+    plugin, scheduler = cluster.plugin, cluster.scheduler
+    failover = SchedulerFailover(plugin.adapter, plugin.recovery.adoption)
+    plugin.recovery.adoption.expect([], is_restart=True)
+    known: list[set[object]] = []
+
+    async def submit(client: str) -> None:
+        known.append(set(scheduler.tasks))
+
+    async with asyncio.TaskGroup() as group:
+        group.create_task(restore_client(cluster, make_graph(1, Task("x", abs, 10))))
+        group.create_task(failover._submit_graph({"client": f"{TASK_CLIENT_PREFIX}1"}, submit))
+    assert known == [{"x"}]
