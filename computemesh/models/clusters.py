@@ -152,5 +152,5 @@ class ClusterInfo:
     """The API address of the driver that runs the scheduler."""
     retained: bool = False
     """Whether the cluster has unfinished tasks, named jobs or published datasets."""
-    detached_tasks: int = 0
+    fire_and_forget_tasks: int = 0
     """Number of unfinished tasks of ``distributed.fire_and_forget``."""

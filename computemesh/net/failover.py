@@ -165,9 +165,9 @@ class ClientFailover:
         self._topics: set[str] = set()
         self._names: set[ObjectName] = set()
         self._configuration: dict[object, tuple[str, Mapping[str, Any]]] = {}
-        self._detached: dict[Key, asyncio.Task[None]] = {}
+        self._fire_and_forget: dict[Key, asyncio.Task[None]] = {}
         """Each task keeps the future of a `distributed.fire_and_forget` key until that is done."""
-        self._close_guard = fire_and_forget.CloseGuard(client, self._write, self._detached)
+        self._close_guard = fire_and_forget.CloseGuard(client, self._write, self._fire_and_forget)
         self._crashes = CrashCounter()
         self._pending: set[Key] = set()
         self._abandoned: set[Key] = set()
@@ -233,8 +233,8 @@ class ClientFailover:
             case "client-desires-keys" if message.get("client") == FIRE_AND_FORGET:
                 self._close_guard.record_call()
                 for key in message["keys"]:
-                    if key in self._client.futures and key not in self._detached:
-                        self._detached[key] = asyncio.create_task(self._keep(Future(key, self._client)))
+                    if key in self._client.futures and key not in self._fire_and_forget:
+                        self._fire_and_forget[key] = asyncio.create_task(self._keep(Future(key, self._client)))
         if operation in _RESENT:
             self.journal.add_message(message)
         self._has_changes = self._has_changes or operation != "heartbeat-client"
@@ -264,11 +264,11 @@ class ClientFailover:
 
     async def _keep(self, future: Future[Any]) -> None:
         await future._state.wait()  # type: ignore[union-attr]
-        del self._detached[future.key]
+        del self._fire_and_forget[future.key]
 
     def _end(self, reason: str = "") -> None:
         self._ended, self.loss_reason = True, self.loss_reason or reason
-        for task in [*self._tasks, *self._detached.values()]:
+        for task in [*self._tasks, *self._fire_and_forget.values()]:
             if task is not asyncio.current_task():
                 task.cancel()
         if reason:  # Dask would cancel the futures without the reason.
@@ -479,8 +479,8 @@ class ClientFailover:
         )
         self._last_restored_graph = journal.last_number
         self._write({"op": RESTORE_OP, "state": state})
-        if detached := list(pending & self._detached.keys()):
-            self._write({"op": "client-desires-keys", "keys": detached, "client": FIRE_AND_FORGET})
+        if unfinished := list(pending & self._fire_and_forget.keys()):
+            self._write({"op": "client-desires-keys", "keys": unfinished, "client": FIRE_AND_FORGET})
             self._close_guard.request()
         for message in messages:
             self._write(message)

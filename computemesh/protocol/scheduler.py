@@ -178,7 +178,7 @@ class DemandReport(Message, frozen=True, kw_only=True, tag="demand-report"):
     """Number of connected clients, without those of tasks."""
     retained: bool = False
     """Whether the cluster has unfinished tasks, named jobs or published datasets, which must outlive its clients."""
-    detached_tasks: int = 0
+    fire_and_forget_tasks: int = 0
     """Number of unfinished tasks of `distributed.fire_and_forget`."""
 
 

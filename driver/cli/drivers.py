@@ -206,8 +206,8 @@ def _list_losses(client: DriverClient) -> list[str]:
     def describe(cluster: ClusterInfo) -> str:
         running = sum(allocation.running for allocation in cluster.allocations.values())
         counts = f"{format_count(running, 'running task')}, {format_count(cluster.clients, 'connected client')}"
-        if cluster.detached_tasks:
-            counts += f", {format_count(cluster.detached_tasks, 'unfinished fire_and_forget task')}"
+        if cluster.fire_and_forget_tasks:
+            counts += f", {format_count(cluster.fire_and_forget_tasks, 'unfinished fire_and_forget task')}"
         return f"cluster {cluster.id} of {cluster.user}: {counts}, and all of its results"
 
     named = [job for job in JobClient(client).list_jobs(all_users=True) if job.kind == SDK_KIND and job.name]

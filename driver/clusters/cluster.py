@@ -271,7 +271,7 @@ class Cluster:
             scheduler=self._get_scheduler_address() if self._context.hosts.shared else "",
             driver=record.driver,
             retained=self.demand.retained,
-            detached_tasks=self.demand.detached_tasks,
+            fire_and_forget_tasks=self.demand.fire_and_forget_tasks,
         )
 
     def get_logs(self, count: int) -> list[str]:

@@ -70,8 +70,8 @@ class DemandTracker:
         self.get_adoption_nodes: Callable[[], Iterable[str]] = tuple
         """The nodes that may have work of a previous scheduler, even if their workers have not registered."""
         self.is_recovering: Callable[[], bool] = bool
-        self.detached_tasks = 0
-        """See `DemandReport.detached_tasks`."""
+        self.fire_and_forget_tasks = 0
+        """See `DemandReport.fire_and_forget_tasks`."""
 
     def add(self, ts: TaskState) -> None:
         """Track a task with requirements or restrictions that has become runnable or has started."""
@@ -109,8 +109,8 @@ class DemandTracker:
             clients=sum(
                 name in scheduler.clients and not name.startswith(TASK_CLIENT_PREFIX) for name in scheduler.client_comms
             ),
-            retained=unfinished + self.detached_tasks > 0 or self.is_recovering() or self._has_datasets(),
-            detached_tasks=self.detached_tasks,
+            retained=unfinished + self.fire_and_forget_tasks > 0 or self.is_recovering() or self._has_datasets(),
+            fire_and_forget_tasks=self.fire_and_forget_tasks,
         )
 
     def _iter_demand(self, unfinished: int) -> Iterator[Demand]:

@@ -49,10 +49,10 @@ class DemandReporter:
         self.notice = notice
         self._check()
 
-    def set_detached_tasks(self, count: int) -> None:
+    def set_fire_and_forget_tasks(self, count: int) -> None:
         """Record the number of unfinished fire-and-forget tasks."""
-        if count != self._tracker.detached_tasks:
-            self._tracker.detached_tasks = count
+        if count != self._tracker.fire_and_forget_tasks:
+            self._tracker.fire_and_forget_tasks = count
             self.check_soon()
 
     def on_slots_changed(self) -> None:

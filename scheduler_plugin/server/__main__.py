@@ -140,7 +140,7 @@ async def serve(
         datasets = DurableDatasets(
             plugin.adapter, link.storage, scheduler.workspace.staging, variables, plugin.recovery.adoption
         )
-        batches = FireAndForgetBatches(plugin.adapter, datasets, plugin.allocation.reporter.set_detached_tasks)
+        batches = FireAndForgetBatches(plugin.adapter, datasets, plugin.allocation.reporter.set_fire_and_forget_tasks)
         plugin.recovery.adoption.keys_defined.connect(batches.release_reused)
         link.handlers |= {"named-jobs": datasets.describe_jobs, "cancel-named-job": datasets.cancel_job}
         if configuration.previous_starts:

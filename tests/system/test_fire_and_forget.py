@@ -77,7 +77,7 @@ def count_batches(harness):
 
 
 def wait_for_unfinished(harness, count):
-    wait_for(lambda: harness.api.clusters()[0].detached_tasks == count, f"{count} unfinished tasks")
+    wait_for(lambda: harness.api.clusters()[0].fire_and_forget_tasks == count, f"{count} unfinished tasks")
 
 
 def drain(harness, gate, count):
