@@ -175,7 +175,7 @@ class MeshPlugin(SchedulerPlugin):
             before_scatter=(adoption.before_scatter,),
             before_replication=(adoption.wait_for_deletion,),
             before_replica_released=(adoption.record_deletion,),
-            after_replica_added=(adoption.generations.label_replica,),
+            after_replica_added=(adoption.generations.send_run_id,),
             before_graph=(self.jobs.record_source,),
             before_status_report=(lifecycle.eligibility.record_status,),
             after_heartbeat=(lifecycle.heartbeats.read,),

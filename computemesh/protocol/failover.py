@@ -40,7 +40,7 @@ GENERATIONS_FIELD = "mesh-generations"
 """Field of a `GraphMessage` with its `GraphGenerations`. It is None if no scheduler has accepted the graph."""
 GENERATIONS_OP = "mesh_get_generations"
 """Client to scheduler: return the generations of these ``keys``."""
-LABEL_OP = "mesh-label"
+SET_RUN_ID_OP = "mesh-set-run-id"
 """Scheduler to worker: report this ``run_id`` for the value of ``key``, which the worker has not computed."""
 
 GraphMessage = Mapping[str, Any]

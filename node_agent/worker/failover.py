@@ -38,7 +38,7 @@ from computemesh.protocol.dask_extensions import (
 from computemesh.protocol.failover import (
     ANNOUNCE_OP,
     INVENTORY_KEY,
-    LABEL_OP,
+    SET_RUN_ID_OP,
     Inventory,
     ObjectName,
     RunningAttempt,
@@ -84,7 +84,7 @@ class WorkerFailover:
         worker.periodic_callbacks["heartbeat"].callback = self._send_heartbeat
         worker.startup_information[INVENTORY_KEY] = lambda _worker: None
         worker.stream_handlers[ANNOUNCE_OP] = self._handle_announce
-        worker.stream_handlers[LABEL_OP] = self._handle_label
+        worker.stream_handlers[SET_RUN_ID_OP] = self._set_run_id
         dask_compat.wrap_execute(worker, self._execute)
         dask_compat.on_free_keys(worker, self._invalidate)
         dask_compat.replace_on_scatter(worker, self._kept)
@@ -214,7 +214,7 @@ class WorkerFailover:
         self._scheduler_id, self._clients = id, clients
         self._names.update(names)
 
-    def _handle_label(self, key: Key, run_id: int) -> None:
+    def _set_run_id(self, key: Key, run_id: int) -> None:
         if (ts := self._worker.state.tasks.get(key)) is not None and ts.state == "memory":
             ts.run_id = max(ts.run_id, run_id)
 

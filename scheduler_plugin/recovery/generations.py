@@ -15,7 +15,7 @@ from weakref import WeakKeyDictionary, WeakSet
 from dask.typing import Key
 from distributed.scheduler import TaskState, WorkerState
 
-from computemesh.protocol.failover import INVENTORY_KEY, LABEL_OP, GraphGenerations
+from computemesh.protocol.failover import INVENTORY_KEY, SET_RUN_ID_OP, GraphGenerations
 from computemesh.scheduler_plugin.compat.adapter import SchedulerAdapter
 from computemesh.scheduler_plugin.compat.restore import next_run_id
 from computemesh.scheduler_plugin.hooks import Hook
@@ -66,8 +66,8 @@ class Generations:
         """Return whether work from a previous scheduler is valid for this task."""
         return ts not in self._restarted and self.is_current(run_id, self.get(ts))
 
-    def label_replica(self, ts: TaskState, ws: WorkerState) -> None:
+    def send_run_id(self, ts: TaskState, ws: WorkerState) -> None:
         """Give a copied or scattered value its generation as a run ID, because the worker has run no attempt."""
         # Dask closes a worker that receives an unknown operation.
         if INVENTORY_KEY in (ws.extra or {}):
-            self._scheduler.worker_send(ws.address, {"op": LABEL_OP, "key": ts.key, "run_id": self.get(ts)})
+            self._scheduler.worker_send(ws.address, {"op": SET_RUN_ID_OP, "key": ts.key, "run_id": self.get(ts)})
