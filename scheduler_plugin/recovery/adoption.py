@@ -41,6 +41,7 @@ from computemesh.scheduler_plugin.recovery.graphs import (
     find_generations,
     find_needed,
     find_shuffles,
+    list_keys,
     load_graphs,
     merge_graphs,
 )
@@ -347,12 +348,12 @@ class Adoption:
         finished, abandoned, active = set(finished), set(abandoned), set(keys).difference(inactive)
         self._pending_restores += 1
         try:
-            loaded = await offload(drop_outdated, await offload(load_graphs, graphs), generations)
+            loaded = await offload(drop_outdated, await offload(load_graphs, graphs), generations, keys)
             tasks, owned = await offload(merge_graphs, loaded, keys)
             known = await offload(find_generations, loaded, owned, generations, keys)
             for key in [key for graph in loaded for key in graph.actors if key in finished]:
                 tasks.pop(key, None)  # A new instance would not have the actor's state.
-            referenced = {*keys, *tasks, *(dependency for task in tasks.values() for dependency in task.dependencies)}
+            referenced = {*keys, *list_keys(tasks)}
             known = {key: known[key] for key in known.keys() & referenced}
             await self.wait_for_workers()
             await self._wait_for_data(client, tasks, active, abandoned, known)
@@ -389,7 +390,7 @@ class Adoption:
         )
         lost_results = [key for key in finished & needed if scheduler.tasks[key].state != "erred"]
         scheduler.send_all({client: [{"op": "lost-data", "key": key} for key in lost_results]}, {})
-        used = {key for graph in loaded if graph.generations is None for key in _list_keys(graph)}
+        used = {key for graph in loaded if graph.generations is None for key in graph.all_keys}
         older = {key: value for key, value in self.generations.get_by_key(used).items() if value != generation}
         return Progress(len(needed) - len(running), len(running), GraphGenerations(generation, older))
 
@@ -505,11 +506,6 @@ class Adoption:
         deadline = time.monotonic() + MAX_DATA_WAIT
         while not self._deleting.get(address, set()).isdisjoint(keys) and time.monotonic() < deadline:  # noqa: ASYNC110
             await asyncio.sleep(POLL_INTERVAL)
-
-
-def _list_keys(graph: Graph) -> set[Key]:
-    """Return the keys of a graph's tasks, inputs and outputs."""
-    return {*graph.message["keys"], *graph.tasks, *(key for task in graph.tasks.values() for key in task.dependencies)}
 
 
 def _rank(attempt: RunningAttempt) -> tuple[bool, int]:

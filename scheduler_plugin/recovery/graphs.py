@@ -35,10 +35,20 @@ class Graph:
         return keys
 
     @property
+    def all_keys(self) -> set[Key]:
+        """The keys of the tasks, inputs and outputs."""
+        return {*self.message["keys"], *list_keys(self.tasks)}
+
+    @property
     def generations(self) -> GraphGenerations | None:
         """The generations of the tasks, or None if no scheduler has accepted the graph."""
         fields = self.message.get(GENERATIONS_FIELD)
         return None if fields is None else GraphGenerations(*fields)
+
+
+def list_keys(tasks: Tasks) -> set[Key]:
+    """Return the keys of `tasks` and of their inputs."""
+    return {*tasks, *(key for task in tasks.values() for key in task.dependencies)}
 
 
 def load_graphs(messages: Iterable[GraphMessage | Graph]) -> list[Graph]:
@@ -92,8 +102,13 @@ def _find_live(graphs: Sequence[Graph], keys: Iterable[Key]) -> list[set[Key]]:
     return live
 
 
-def drop_outdated(graphs: Sequence[Graph], values: Mapping[Key, int | None]) -> list[Graph]:
-    """Remove the definitions of the keys that were used again without a graph, for example for scattered data."""
+def drop_outdated(graphs: Sequence[Graph], values: Mapping[Key, int | None], wanted: Iterable[Key] = ()) -> list[Graph]:
+    """Remove the definitions of the keys that were used again without a graph, for example for scattered data.
+
+    A value without a generation counts only if it is `wanted`, or is an input of a graph without generations.
+    """
+    used = set(wanted).union(*(graph.all_keys - graph.tasks.keys() for graph in graphs if graph.generations is None))
+    values = {key: generation for key, generation in values.items() if generation is not None or key in used}
     # A later graph knows the generations of its inputs, also if the client has dropped their futures.
     inputs = {key: value for graph in graphs if graph.generations for key, value in graph.generations.older.items()}
     values, current = {**inputs, **values}, []

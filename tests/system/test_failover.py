@@ -408,6 +408,21 @@ def test_received_input_gets_no_old_definition(shared_cluster, client):
 
 
 @e2e
+def test_dropped_cancelled_future_keeps_later_definition(shared_cluster, client):
+    steps = Steps(shared_cluster)
+    source = dask.delayed(steps.run)("source", block=True)
+    cancelled = client.compute(source)
+    cancelled.cancel()
+    wait_for(lambda: not client.scheduler_comm.journal.has_released_keys, "the scheduler to forget the key")
+    output = client.compute(source + 1, optimize_graph=False)
+    with outage(shared_cluster, client):
+        cancelled = client.submit(abs, -5)
+        wait_for(lambda: source.key not in client.refcount, "the release")
+    steps.release()
+    assert client.gather([output, cancelled]) == [2, 5]
+
+
+@e2e
 def test_copies_and_shared_work_are_adopted(shared_cluster, client):
     steps = Steps(shared_cluster)
     copied = client.submit(steps.run, "copied", workers=["desk"], allow_other_workers=True)

@@ -62,8 +62,13 @@ def test_output_without_task_has_generation():
 
 
 def test_later_value_replaces_definition():
-    (graph,) = drop_outdated([make_graph("d", (5, {}), a="", b="", c="", d="")], {"a": 6, "b": 5, "c": None})
+    (graph,) = drop_outdated([make_graph("d", (5, {}), a="", b="", c="", d="")], {"a": 6, "b": 5, "c": None}, "c")
     assert set(graph.tasks) == set("bd")
+
+
+def test_dropped_value_replaces_definition_only_as_input():
+    graphs = [make_graph("k", (1, {}), cancelled="", a="", k=""), make_graph("c", c="a")]
+    assert set(drop_outdated(graphs, {"cancelled": None, "a": None})[0].tasks) == {"cancelled", "k"}
 
 
 def test_inputs_of_available_keys_are_not_needed():
