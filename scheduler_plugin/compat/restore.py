@@ -162,22 +162,32 @@ def set_error(ts: TaskState, error: Exception) -> None:
     ts.exception, ts.exception_text, ts.exception_blame = pickle.dumps(error), str(error), ts
 
 
-def clear_placeholders(scheduler: Scheduler, keys: Iterable[Key]) -> list[Key]:
-    """Let a graph define the placeholders among `keys`. Release the tasks that they have failed, without starting any.
-
-    Return the released keys that a client wants.
-    """
+def clear_placeholders(scheduler: Scheduler, keys: Iterable[Key]) -> set[Key]:
+    """Let a graph define the placeholders among `keys`, and release their failed dependents. Return all these keys."""
     known = [ts for ts in map(scheduler.tasks.get, keys) if ts is not None]
     pending = [ts for ts in known if ts.state in ("erred", "released") and is_placeholder(ts)]
     for ts in pending:
         ts.run_spec = ts.priority = None
-    wanted, stimulus_id = [], f"mesh-restore-{time.time()}"
+    cleared, stimulus_id = {ts.key for ts in pending}, f"mesh-restore-{time.time()}"
     while pending:
         if (ts := pending.pop()).state == "erred":
             scheduler.send_all(*scheduler._transition(ts.key, "released", stimulus_id)[1:])
             pending += ts.dependents
-            wanted += [ts.key] if ts.who_wants else []
-    return wanted
+            cleared.add(ts.key)
+    return cleared
+
+
+def propagate_errors(scheduler: Scheduler, keys: Iterable[Key]) -> Recs:
+    """Return the transitions of the released tasks that need a failed input. Dask would let them wait forever."""
+    pending, seen = [ts for ts in map(scheduler.tasks.get, keys) if ts is not None], set()
+    recommendations: Recs = {}
+    while pending:
+        if (ts := pending.pop()).state == "released" and ts not in seen:
+            seen.add(ts)
+            pending += ts.dependencies
+            if failed := next((dts for dts in ts.dependencies if dts.state == "erred"), None):
+                ts.exception_blame, recommendations[ts.key] = failed.exception_blame, "erred"
+    return recommendations
 
 
 def turn_into_data(ts: TaskState) -> None:

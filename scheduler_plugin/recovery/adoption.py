@@ -360,7 +360,9 @@ class Adoption:
         finally:
             self._pending_restores -= 1
 
-        retried = restore.clear_placeholders(scheduler, tasks)  # An earlier restore lacked these definitions.
+        cleared = restore.clear_placeholders(scheduler, tasks)  # An earlier restore lacked these definitions.
+        self.generations.assign({key: known[key] for key in cleared & known.keys()})
+        retried = [key for key in cleared if scheduler.tasks[key].who_wants]
         self._discard_attempts(abandoned)
         # Without a generation, nothing shows that a result belongs to this use of its key.
         self._discard_results(referenced.difference(known))
@@ -382,6 +384,7 @@ class Adoption:
         for key in lost.keys() & needed - running:
             restore.set_error(scheduler.tasks[key], SchedulerRestartedError(lost[key]))
             recommendations[key] = "erred"
+        recommendations |= restore.propagate_errors(scheduler, retried)
         scheduler.transitions(recommendations, f"mesh-restore-{time.time()}")
         self._start({*active, *retried})
         # Another client may still need a value that cannot be computed again, so such a value stays held.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import AsyncIterator
 
 import pytest
@@ -17,6 +18,7 @@ from computemesh.scheduler_plugin.recovery import adoption
 from computemesh.scheduler_plugin.recovery.graphs import Graph
 from computemesh.scheduler_plugin.server.failover import SchedulerFailover
 from computemesh.testing import async_wait_for
+from computemesh.testing.waiting import DEFAULT_TIMEOUT
 from tests.scheduler_plugin.real_mesh import Mesh, mesh, node
 
 BARRIER = "shuffle-barrier-1"
@@ -102,7 +104,25 @@ async def test_later_client_defines_lost_input(cluster):
     assert [await second, await first] == [3, 3]
 
 
+@pytest.mark.parametrize("other_input", ["y", "indirect"])
+async def test_task_with_another_lost_input_fails_again(cluster, other_input):
+    first, second = Future("first", cluster.client), Future("second", cluster.client)
+    tasks = Task("indirect", abs, TaskRef("y")), Task("first", max, TaskRef("x"), TaskRef(other_input))
+    await restore_client(cluster, make_graph(1, *tasks, x=0, y=0))
+    await restore_client(cluster, make_graph(0, Task("x", abs, -3), Task("second", abs, TaskRef("x"))))
+    assert await second == 3
+    with pytest.raises(SchedulerRestartedError, match="'y'"):
+        await first
+
+
+async def test_replaced_placeholder_gets_generation_of_its_graph(cluster):
+    await cluster.plugin.recovery.adoption.restore("other", [], ["x"], {"x": None})
+    await restore_client(cluster, make_graph(1, Task("x", abs, -3)))
+    assert cluster.plugin.recovery.adoption.generations.get_by_key(["x"]) == {"x": 1}
+
+
 async def test_broadcast_waits_for_deletion_of_held_value(cluster, monkeypatch):
+    monkeypatch.setattr(adoption, "MAX_DATA_WAIT", math.inf)
     register_result(cluster, "rack", "x", 1)
     rack, delayed = cluster.workers["rack"], []
     free_keys = rack.stream_handlers["free-keys"]
@@ -111,7 +131,7 @@ async def test_broadcast_waits_for_deletion_of_held_value(cluster, monkeypatch):
     replication = asyncio.create_task(cluster.scheduler.replicate(keys=["x"]))
     await async_wait_for(lambda: delayed)
     free_keys(**delayed[0])
-    await replication
+    await asyncio.wait_for(replication, DEFAULT_TIMEOUT)
     assert (rack.data.get("x"), cluster.count_results(futures.values())) == (2, {"desk": 1, "rack": 1})
 
 
