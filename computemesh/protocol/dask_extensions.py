@@ -19,9 +19,9 @@ NOTE_RELEASES_OP = "mesh_note_releases"
 NOTE_FORGOTTEN_OP = "mesh-note-forgotten"
 """Scheduler to worker: remember that no dataset from before ``run_id`` needs these ``keys`` any longer."""
 MAX_FORGOTTEN_KEYS = 10_000
-"""The number of these keys that a worker keeps."""
+"""The number of keys from `NOTE_FORGOTTEN_OP` that a worker keeps."""
 RECALL_OP = "mesh_recall"
-"""Scheduler to worker: return these notes, the environment variables and the names of the plugins."""
+"""Scheduler to worker: return the noted releases and keys, the environment variables and the names of the plugins."""
 
 SHARED_INPUT_ANNOTATION = "mesh-shared-input"
 """Marks a value that many tasks of a notebook read. Each node retains its replica."""

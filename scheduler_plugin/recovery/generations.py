@@ -21,6 +21,11 @@ from computemesh.scheduler_plugin.compat.restore import next_run_id
 from computemesh.scheduler_plugin.hooks import Hook
 
 
+def supports_failover(ws: WorkerState) -> bool:
+    """Return whether a worker handles the operations of failover. Dask closes a worker that gets an unknown one."""
+    return INVENTORY_KEY in (ws.extra or {})
+
+
 class Generations:
     """Records the generation of each task."""
 
@@ -68,6 +73,5 @@ class Generations:
 
     def send_run_id(self, ts: TaskState, ws: WorkerState) -> None:
         """Give a copied or scattered value its generation as a run ID, because the worker has run no attempt."""
-        # Dask closes a worker that receives an unknown operation.
-        if INVENTORY_KEY in (ws.extra or {}):
+        if supports_failover(ws):
             self._scheduler.worker_send(ws.address, {"op": SET_RUN_ID_OP, "key": ts.key, "run_id": self.get(ts)})

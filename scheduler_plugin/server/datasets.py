@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import heapq
 import logging
 import secrets
 import time
@@ -36,6 +37,7 @@ from computemesh.scheduler_plugin.compat.datasets import StoredGraph, extract_gr
 from computemesh.scheduler_plugin.compat.restore import next_run_id
 from computemesh.scheduler_plugin.diagnostics.named_jobs import cancel_named_job, describe_named_jobs
 from computemesh.scheduler_plugin.recovery.adoption import Adoption
+from computemesh.scheduler_plugin.recovery.generations import supports_failover
 from computemesh.scheduler_plugin.recovery.graphs import Graph
 from computemesh.scheduler_plugin.server import stored_state
 from computemesh.scheduler_plugin.server.env_vars import CONFIRMATION_TIMEOUT, ClusterEnvVars
@@ -270,23 +272,27 @@ class DurableDatasets:
             dataset.cancelled.update(keys)
             self._changed.add(dataset)
             self._wake.set()
-        if self._changed or self._deleted or self._publishing:
+        is_loaded = bool(self._datasets) or self.restored.is_set()
+        if is_loaded and (self._changed or self._deleted or self._publishing):
             generations = self._adoption.generations.get_by_key(keys)
             asyncio.get_running_loop().call_soon(self._note_forgotten, generations, next_run_id())
 
     def _note_forgotten(self, released: Mapping[Key, int], run_id: int) -> None:
-        """Tell the workers which keys a release has freed for another use, while the stored datasets still list them.
+        """Tell the workers which results a release has deleted, while the stored datasets may still list their keys.
 
-        Otherwise the next scheduler could mix a stored graph with the new definitions of its keys.
+        Otherwise the next scheduler could run these tasks again, or mix a stored graph with new uses of its keys.
         """
-        current, datasets = self._adoption.generations.get_by_key(released), self._datasets.values()
-        forgotten = (key for key, generation in released.items() if current.get(key) != generation)
+        scheduler, datasets = self._scheduler, self._datasets.values()
+        current = self._adoption.generations.get_by_key(released)
+        deleted = (
+            key for key in released if current.get(key) != released[key] or scheduler.tasks[key].state == "released"
+        )
         # A dataset that is not resumed yet does not hold its keys.
-        unwanted = (key for key in forgotten if not any(dataset.wants(key) for dataset in datasets))
+        unwanted = (key for key in deleted if not any(dataset.wants(key) for dataset in datasets))
         if keys := list(islice(unwanted, MAX_FORGOTTEN_KEYS)):
-            workers = sorted(self._scheduler.workers.values(), key=lambda ws: ws.last_seen, reverse=True)
-            for ws in workers[:NOTE_COPIES]:
-                self._scheduler.worker_send(ws.address, {"op": NOTE_FORGOTTEN_OP, "keys": keys, "run_id": run_id})
+            workers = filter(supports_failover, scheduler.workers.values())
+            for ws in heapq.nlargest(NOTE_COPIES, workers, key=lambda ws: ws.last_seen):
+                scheduler.worker_send(ws.address, {"op": NOTE_FORGOTTEN_OP, "keys": keys, "run_id": run_id})
 
     def _on_cancel(self, keys: Collection[Key]) -> None:
         if not self.restored.is_set():  # The datasets do not hold their keys yet.
@@ -393,10 +399,10 @@ class DurableDatasets:
                 self._remove(dataset, "released")
             elif not dataset.cancelled.issuperset(cancelled):
                 self._scheduler.client_releases_keys(cancelled, dataset.client)
-        is_later = self._adoption.generations.is_current
+        generations = self._adoption.generations
         for dataset in self._datasets.values():
-            created_at = dataset.status.created_at
-            if keys := [key for key, at in self._recalled_forgotten if dataset.wants(key) and is_later(at, created_at)]:
+            notes = ((key, run_id) for key, run_id in self._recalled_forgotten if dataset.wants(key))
+            if keys := [key for key, run_id in notes if generations.is_current(run_id, dataset.status.created_at)]:
                 self._scheduler.client_releases_keys(keys, dataset.client)
 
     async def _restore(self, entries: dict[str, StoredEntry]) -> None:

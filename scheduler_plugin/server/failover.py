@@ -26,7 +26,6 @@ from computemesh.protocol.failover import (
     ANNOUNCE_OP,
     DESCRIBE_OP,
     GENERATIONS_OP,
-    INVENTORY_KEY,
     NUMBER_FIELD,
     PROBE_OP,
     RESTORE_OP,
@@ -38,6 +37,7 @@ from computemesh.protocol.failover import (
 from computemesh.scheduler_plugin.allocation.demand import TASK_CLIENT_PREFIX
 from computemesh.scheduler_plugin.compat.adapter import SchedulerAdapter
 from computemesh.scheduler_plugin.recovery.adoption import Adoption
+from computemesh.scheduler_plugin.recovery.generations import supports_failover
 
 logger = logging.getLogger("computemesh.scheduler_plugin")
 
@@ -88,9 +88,7 @@ class SchedulerFailover(SchedulerPlugin):
     def _announce(self, names: Iterable[ObjectName], workers: Iterable[str], clients: Iterable[str]) -> None:
         known = [*self._clients, *self._get_absent_clients()]
         announcement = [{"op": ANNOUNCE_OP, "id": self._scheduler.id, "clients": known, "names": list(names)}]
-        # Dask closes a worker that receives an unknown operation, and a worker may run an older version.
-        states = self._scheduler.workers
-        recipients = [address for address in workers if INVENTORY_KEY in (states[address].extra or {})]
+        recipients = [address for address in workers if supports_failover(self._scheduler.workers[address])]
         self._scheduler.send_all(dict.fromkeys(clients, announcement), dict.fromkeys(recipients, announcement))
 
     def add_worker(self, scheduler: Scheduler, worker: str) -> None:

@@ -117,7 +117,8 @@ class FireAndForgetBatches:
         released = {owner: [ts.key for ts in ended & self._scheduler.clients[owner].wants_what] for owner in owners}
         for owner in filter(released.get, owners):
             self._scheduler.client_releases_keys(released[owner], owner)
-        self._hold([key for keys in released.values() for key in keys])  # Another client still needs these.
+        # A key that is still known stays held until its release is stored.
+        self._hold([key for keys in released.values() for key in keys])
 
     def _has_ended(self, key: Key) -> bool:
         return (ts := self._scheduler.tasks.get(key)) is None or ts.state in ("memory", "erred", "released")
