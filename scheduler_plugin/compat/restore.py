@@ -195,6 +195,13 @@ def turn_into_data(ts: TaskState) -> None:
     ts.run_spec = ts.exception = ts.exception_blame = None
 
 
+def cancel_futures(scheduler: Scheduler, client: str, keys: Collection[Key], message: str) -> None:
+    """Make the futures of one client raise an error with `message`. Their tasks are not affected."""
+    scheduler.client_send(
+        client, {"op": "cancelled-keys", "keys": list(keys), "reason": "key-conflict", "msg": message}
+    )
+
+
 def next_run_id() -> int:
     """Return an unused run ID."""
     return next(TaskState._run_id_iterator)

@@ -38,6 +38,7 @@ from computemesh.scheduler_plugin.recovery.generations import Generations
 from computemesh.scheduler_plugin.recovery.graphs import (
     Graph,
     drop_outdated,
+    find_conflicts,
     find_generations,
     find_needed,
     find_shuffles,
@@ -58,6 +59,10 @@ MIN_WORKER_WAIT, MAX_WORKER_WAIT = 2.0, 10.0
 MIN_DATA_WAIT, MAX_DATA_WAIT = 3.0, 30.0
 """Seconds to wait for a value without a graph. Another client may restore it, or a late worker may have it."""
 POLL_INTERVAL = 0.02  # seconds
+_CONFLICT = (
+    "The scheduler was restarted, and has restored another computation with the same key. Submit the task again with "
+    "another key."
+)
 _PENDING_STATES = frozenset({"waiting", "queued", "no-worker"})
 
 
@@ -360,6 +365,10 @@ class Adoption:
         finally:
             self._pending_restores -= 1
 
+        conflicts = self._isolate_conflicts(tasks, known)
+        if conflicts and client in scheduler.client_comms:
+            restore.cancel_futures(scheduler, client, conflicts.intersection(keys), _CONFLICT)
+            keys, active = set(keys) - conflicts, active - conflicts
         cleared = restore.clear_placeholders(scheduler, tasks)  # An earlier restore lacked these definitions.
         self.generations.assign({key: known[key] for key in cleared & known.keys()})
         retried = [key for key in cleared if scheduler.tasks[key].who_wants]
@@ -401,6 +410,20 @@ class Adoption:
         """Release the tasks of an earlier use of these keys. A stored graph may have restored them."""
         existing = self.generations.get_by_key({*tasks, *generations})
         self._redefine([key for key, generation in existing.items() if generation < generations.get(key, math.inf)])
+
+    def _isolate_conflicts(self, tasks: Tasks, generations: Mapping[Key, int]) -> set[Key]:
+        """Return the keys that are in use for another computation. Remove them from `tasks`, and fail their dependents.
+
+        This happens if a dataset is restored although it was released, and one of its keys was used again.
+        """
+        others = {key: self._scheduler.tasks[key].run_spec for key in self.generations.find_different(generations)}
+        conflicts = find_conflicts(tasks, others)
+        for key, task in list(tasks.items()) if conflicts else ():
+            if key in conflicts:
+                del tasks[key]
+            elif inputs := conflicts.intersection(task.dependencies):
+                tasks[key] = restore.make_placeholder(key, f"Task {key!r} needs {inputs.pop()!r}. {_CONFLICT}")
+        return conflicts
 
     def _is_available(self, key: Key) -> bool:
         return (ts := self._scheduler.tasks.get(key)) is not None and ts.state != "released"

@@ -63,6 +63,11 @@ class Generations:
         # After `mesh restore`, the counter can be behind that of a previous scheduler. The order then proves nothing.
         return generation <= run_id < self._first_run_id
 
+    def find_different(self, generations: Mapping[Key, int]) -> list[Key]:
+        """Return the keys whose tasks have another generation from a previous scheduler."""
+        existing = self.get_by_key(generations)
+        return [key for key, value in existing.items() if value != generations[key] and value < self._first_run_id]
+
     def reject_earlier_work(self, keys: Iterable[Key]) -> None:
         """Adopt no work for these tasks. Their generations must stay, because clients and datasets have stored them."""
         self._restarted.update(self._scheduler.tasks[key] for key in keys)

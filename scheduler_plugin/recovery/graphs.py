@@ -150,6 +150,18 @@ def find_generations(
     return generations
 
 
+def find_conflicts(tasks: Tasks, others: Mapping[Key, object]) -> set[Key]:
+    """Return the keys of `others` that may stand for another computation than in `tasks`.
+
+    `others` has the definitions of another generation, or None for a value. The generations alone prove nothing,
+    because two clients may have submitted the same task to different schedulers.
+    """
+    conflicts = {key for key, task in others.items() if task is None or task != tasks.get(key)}
+    while more := {key for key in others.keys() - conflicts if not conflicts.isdisjoint(tasks[key].dependencies)}:
+        conflicts |= more
+    return conflicts
+
+
 def find_needed(tasks: Tasks, keys: Iterable[Key], is_available: Callable[[Key], bool] = lambda key: False) -> set[Key]:
     """Return `keys` and their direct and indirect dependencies, without available keys and what only those need."""
     needed: set[Key] = set()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import AsyncIterator
+from concurrent.futures import CancelledError
 
 import pytest
 from dask._task_spec import Task, TaskRef
@@ -57,7 +58,7 @@ def register_result(cluster: Mesh, name: str, key: str, value: int) -> None:
 
 
 @pytest.mark.parametrize(("generation", "expected"), [(0, 10), (1, 20), (None, 20)])
-async def test_later_generation_replaces_stored_task(cluster, generation, expected):
+async def test_later_generation_replaces_ended_task(cluster, generation, expected):
     scheduler = cluster.scheduler
     await restore_client(cluster, make_graph(0, Task("x", abs, 10)), client="stored")
     await async_wait_for(lambda: scheduler.tasks["x"].state == "memory")
@@ -66,6 +67,36 @@ async def test_later_generation_replaces_stored_task(cluster, generation, expect
     progress = await restore_client(cluster, make_graph(generation, Task("x", abs, 20)))
     assert await future == expected
     assert progress.generations.older == {}
+
+
+@pytest.mark.parametrize(("first", "second"), [(0, 1), (1, 0)])
+async def test_two_uses_of_a_key_are_not_mixed(cluster, first, second):
+    def make_graphs(generation: int, value: int, *outputs: str) -> list[Graph]:
+        source = Task("x", abs, value)
+        return [make_graph(generation, source, Task(key, abs, TaskRef("x"))) for key in outputs]
+
+    await restore_client(cluster, *make_graphs(first, 10, "shared"), client="stored")
+    shared, own = Future("shared", cluster.client), Future("own", cluster.client)
+    await restore_client(cluster, *make_graphs(second, 20, "shared", "own"))
+    with pytest.raises(CancelledError, match="another computation with the same key"):
+        await shared
+    with pytest.raises(SchedulerRestartedError, match="'own' needs 'x'"):
+        await own
+    await async_wait_for(lambda: cluster.scheduler.tasks["shared"].state == "memory")
+
+
+async def test_same_task_of_two_generations_is_shared(cluster):
+    await restore_client(cluster, make_graph(0, Task("x", abs, 10)), client="stored")
+    future = Future("y", cluster.client)
+    await restore_client(cluster, make_graph(1, Task("x", abs, 10), Task("y", abs, TaskRef("x"))))
+    assert await future == 10
+
+
+async def test_earlier_generation_does_not_define_lost_input(cluster):
+    future = Future("y", cluster.client)
+    await restore_client(cluster, make_graph(1, Task("y", abs, TaskRef("x")), x=1))
+    await restore_client(cluster, make_graph(0, Task("x", abs, 10)), client="stored")
+    assert cluster.state(future) == "erred"
 
 
 async def test_late_copy_of_adopted_result_is_kept(cluster):
