@@ -64,13 +64,13 @@ def on_free_keys(worker: Worker, callback: Callable[[Collection[Key]], None]) ->
     worker.stream_handlers["free-keys"] = free_keys
 
 
-def replace_on_scatter(worker: Worker, keys: Collection[Key]) -> None:
-    """Let scattered data replace the values of `keys`, which may change. Dask keeps the value that it already has."""
+def replace_on_scatter(worker: Worker) -> None:
+    """Let scattered data replace an existing value. Dask would keep it, although its user may have released it."""
     original, state = worker.update_data, worker.state
 
     def update_data(data: dict[Key, object], stimulus_id: str | None = None) -> dict[str, Any]:
         for key, value in data.items():
-            if key in keys and key in worker.data:
+            if key in worker.data:
                 worker.data[key], ts, nbytes = value, state.tasks[key], safe_sizeof(value)
                 state.nbytes += nbytes - ts.get_nbytes()
                 ts.nbytes, ts.type = nbytes, type(value)

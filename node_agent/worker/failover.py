@@ -75,8 +75,6 @@ class WorkerFailover:
         self._processes: dict[Key, str] = {}
         self._inherited: dict[Key, bool] = {}
         """Whether the outcome counts, for each running task that a previous scheduler has started."""
-        self._kept: set[Key] = set()
-        """The results from previous schedulers. A client may have released such a key, and may scatter it again."""
         self._connected, self._registering = True, False
         self._heartbeat: asyncio.Task[None] | None = None
         self._original_send = worker.batched_send
@@ -87,7 +85,7 @@ class WorkerFailover:
         worker.stream_handlers[SET_RUN_ID_OP] = self._set_run_id
         dask_compat.wrap_execute(worker, self._execute)
         dask_compat.on_free_keys(worker, self._invalidate)
-        dask_compat.replace_on_scatter(worker, self._kept)
+        dask_compat.replace_on_scatter(worker)
 
     async def follow_moves(self) -> None:
         """Leave the scheduler whenever another one runs at the cluster's new address. The old one may still respond."""
@@ -148,7 +146,6 @@ class WorkerFailover:
         running = [ts for ts in state.all_running_tasks if self._inherited.get(ts.key, True)]
         self._inherited = dict.fromkeys((ts.key for ts in state.all_running_tasks), False)
         self._inherited |= {ts.key: True for ts in running if ts.state in _KEPT_STATES}
-        self._kept.update(state.tasks)
         self._registering = True
         inventory = Inventory(
             results=[
@@ -175,7 +172,6 @@ class WorkerFailover:
 
     def _invalidate(self, keys: Collection[Key]) -> None:
         """Keep Dask from resuming these cancelled attempts. A key may now belong to another task or shuffle run."""
-        self._kept.difference_update(keys)
         if self._inherited:
             self._inherited.update(dict.fromkeys(self._inherited.keys() & keys, False))
 

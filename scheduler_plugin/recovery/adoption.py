@@ -105,7 +105,7 @@ class Adoption:
         self.awaits_datasets: Callable[[], bool] = bool
         """Whether the published datasets of the previous scheduler are still being restored."""
         self.keys_defined: Hook[Collection[Key]] = Hook()
-        """Called with the keys that a graph may use for a new computation, before Dask creates its tasks."""
+        """Called with the keys that a graph or a scatter may use again, before Dask creates their tasks."""
         self.inventory_received: Hook[WorkerState, Inventory] = Hook()
         self.process_attached: Hook[Key, int, str, str] = Hook()
         """Called with the key, run ID, process name and worker address of an adopted task that can migrate."""
@@ -500,27 +500,29 @@ class Adoption:
         self._scheduler.transitions({ts.key: "waiting" for ts in released}, f"mesh-restore-{time.time()}")
 
     def before_scatter(self, who_has: Mapping[Key, Collection[str]]) -> None:
-        """Replace a held value or the error of a lost one, when its key is scattered to these workers."""
+        """Replace the released or lost values of keys that have been scattered to these workers."""
         scheduler = self._scheduler
         for ws, held in self._results.items():
             replaced = [held.pop(key).key for key in held.keys() & who_has.keys()]
-            self._delete(ws, [key for key in replaced if ws.address not in who_has[key]])
+            outdated = [key for key in replaced if ws.address not in who_has[key]]
+            restore.free_keys(scheduler, ws.address, outdated)
+            self._deleting.setdefault(ws.address, set()).update(outdated)
         running = {key: self._running[key][0] for key in self._running.keys() & who_has.keys()}
         self._discard_attempts(key for key, ws in running.items() if ws.address not in who_has[key])
-        for ts in [scheduler.tasks[key] for key in who_has.keys() & scheduler.tasks.keys()]:
-            if restore.is_placeholder(ts):
+        known = [scheduler.tasks[key] for key in who_has.keys() & scheduler.tasks.keys()]
+        for ts in known:
+            # These workers already have the new value, so a release must not reach them. Dask adds them again.
+            for ws in [ws for ws in ts.who_has or () if ws.address in who_has[ts.key]]:
+                scheduler.remove_replica(ts, ws)
+        replicas = [(ts, ws) for ts in known for ws in ts.who_has or ()]
+        self._redefine([ts.key for ts in known])
+        for ts, ws in replicas:
+            if ts.state != "memory":
+                self._deleting.setdefault(ws.address, set()).add(ts.key)
+        for ts in known:
+            if ts.state != "forgotten" and restore.is_placeholder(ts):
                 restore.turn_into_data(ts)
-            elif not ts.waiters and ts.who_wants == {scheduler.clients.get(HOLDER)}:
-                for ws in [ws for ws in ts.who_has or () if ws.address not in who_has[ts.key]]:
-                    scheduler.remove_replica(ts, ws)
-                    self._delete(ws, [ts.key])
-            else:
-                continue
-            self.generations.assign({ts.key: restore.next_run_id()})
-
-    def _delete(self, ws: WorkerState, keys: Collection[Key]) -> None:
-        restore.free_keys(self._scheduler, ws.address, keys)
-        self._deleting.setdefault(ws.address, set()).update(keys)
+                self.generations.assign({ts.key: restore.next_run_id()})
 
     def record_deletion(self, message: WorkerMessage) -> None:
         """Note that a worker has deleted a value."""

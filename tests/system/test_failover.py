@@ -26,6 +26,7 @@ from distributed import (
     Lock,
     MultiLock,
     Queue,
+    Scheduler,
     Semaphore,
     Variable,
     WorkerPlugin,
@@ -344,6 +345,29 @@ def test_scatter_replaces_held_value(shared_cluster, client):
         release(client, old)
     client.wait_for_workers(2, TIMEOUT)
     assert client.scatter({"value": 2}, workers=["desk"])["value"].result(TIMEOUT) == 2
+
+
+@e2e
+@pytest.mark.parametrize("options", [{"broadcast": True}, {"workers": ["rack"]}, {"workers": ["rack"], "direct": True}])
+def test_adopted_value_can_be_scattered_repeatedly(shared_cluster, client, options):
+    future = client.scatter({"value": 1}, workers=["desk"])["value"]
+    with outage(shared_cluster, client):
+        pass
+    assert client.submit(abs, future, workers=["rack"], pure=False).result(TIMEOUT) == 1
+    for value in (2, 3):
+        release(client, future)
+        # As in Dask, a value can be deleted if it arrives before the release of its predecessor.
+        wait_for(lambda: not client.run_on_scheduler(is_wanted, client.id), "the scheduler to handle the release")
+        if value == 3:
+            wait_for(lambda: not any(client.run(lambda dask_worker: len(dask_worker.data)).values()), "the deletion")
+        future = client.scatter({"value": value}, **options)["value"]
+        copies = [client.submit(abs, future, workers=[node], pure=False) for node in ("desk", "rack")]
+        assert client.gather([future, *copies]) == [value] * 3
+        del copies
+
+
+def is_wanted(client: str, dask_scheduler: Scheduler) -> bool:
+    return bool(dask_scheduler.clients[client].wants_what)
 
 
 @e2e

@@ -153,16 +153,17 @@ def test_connected_client_repeats_nothing(harness, gate, start):
     finish(process)
 
 
-def test_key_of_ended_task_can_be_reused(harness, gate, start):
+@pytest.mark.parametrize("reuse", ['client.submit(step, 1, key="reused")', 'client.scatter({"reused": 1})["reused"]'])
+def test_key_of_ended_task_can_be_reused(harness, gate, start, reuse):
     process = start(
-        """
+        f"""
         first = client.submit(step, 0, key="reused")
         distributed.fire_and_forget(first)
         pause()
         first.result()
         del first
         client.run_on_scheduler(int)  # The client has sent the release when this returns.
-        assert client.submit(step, 1, key="reused").result() == 1
+        assert {reuse}.result() == 1
         """
     )
     wait_for_pause(process)

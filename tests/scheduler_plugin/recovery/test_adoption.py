@@ -152,6 +152,16 @@ async def test_replaced_placeholder_gets_generation_of_its_graph(cluster):
     assert cluster.plugin.recovery.adoption.generations.get_by_key(["x"]) == {"x": 1}
 
 
+@pytest.mark.parametrize("target", ["desk", "rack"])
+async def test_scatter_replaces_released_task(cluster, target):
+    register_result(cluster, "desk", "y", 1)
+    await restore_client(cluster, make_graph(1, Task("x", abs, 1), Task("y", abs, TaskRef("x"))), client="stored")
+    cluster.scheduler.client_desires_keys(["y"], adoption.HOLDER)
+    cluster.scheduler.client_releases_keys(["y"], "stored")
+    futures = await cluster.client.scatter({"x": 2}, workers=[target])
+    assert ({key: ts.run_spec for key, ts in cluster.scheduler.tasks.items()}, await futures["x"]) == ({"x": None}, 2)
+
+
 async def test_broadcast_waits_for_deletion_of_held_value(cluster, monkeypatch):
     monkeypatch.setattr(adoption, "MAX_DATA_WAIT", math.inf)
     register_result(cluster, "rack", "x", 1)
