@@ -157,6 +157,11 @@ def is_placeholder(ts: TaskState) -> bool:
     return isinstance(ts.run_spec, Task) and ts.run_spec.func is raise_lost
 
 
+def lacks_definition(ts: TaskState | None) -> bool:
+    """Return whether a task exists, but cannot be computed."""
+    return ts is not None and (ts.run_spec is None or is_placeholder(ts))
+
+
 def set_error(ts: TaskState, error: Exception) -> None:
     """Prepare a released task for its transition to ``erred``."""
     ts.exception, ts.exception_text, ts.exception_blame = pickle.dumps(error), str(error), ts

@@ -37,11 +37,13 @@ from computemesh.scheduler_plugin.placement.constraints import ConstraintIndex
 from computemesh.scheduler_plugin.recovery.generations import Generations
 from computemesh.scheduler_plugin.recovery.graphs import (
     Graph,
+    SpareGraphs,
     drop_outdated,
     find_conflicts,
     find_generations,
     find_needed,
     find_shuffles,
+    find_spare_outputs,
     list_keys,
     load_graphs,
     merge_graphs,
@@ -52,6 +54,8 @@ logger = logging.getLogger("computemesh.scheduler_plugin")
 
 HOLDER = "mesh-adoption"
 """The Dask client that wants the adopted results until their own clients do."""
+SPARE_HOLDER = "mesh-spare"
+"""The Dask client that wants the outputs of `SpareGraphs` until the restores that need them have ended."""
 HOLD_PERIOD = 10.0
 """Seconds for which work is held after a worker has registered it. It is held longer while a client is missing."""
 MIN_WORKER_WAIT, MAX_WORKER_WAIT = 2.0, 10.0
@@ -97,6 +101,7 @@ class Adoption:
         """The held attempts."""
         self._results: dict[WorkerState, dict[Key, StoredResult]] = {}
         """The held results."""
+        self._spares: list[SpareGraphs] = []
         self._deleting: dict[str, set[Key]] = {}
         """The held results that a scatter has replaced, by worker address, until the worker has deleted them."""
         self.generations = Generations(adapter)
@@ -146,6 +151,8 @@ class Adoption:
 
     def tick(self) -> None:
         """Discard the work that nobody has claimed in time."""
+        if self._spares and not self.holding:
+            self._spares.clear()
         if self._has_work and not self.holding:
             self._discard({*self._running, *(key for results in self._results.values() for key in results)})
             self._results.clear()
@@ -349,6 +356,38 @@ class Adoption:
         keys, finished, inactive, abandoned : collection of Key
             See `computemesh.protocol.failover.ClientState`.
         """
+        try:
+            progress = await self._restore(client, graphs, keys, generations, finished, inactive, abandoned)
+            await self._restore_spares({})
+        finally:
+            if not self._pending_restores and SPARE_HOLDER in self._scheduler.clients:
+                self._scheduler.remove_client(SPARE_HOLDER)
+        return progress
+
+    def is_spare(self, key: Key) -> bool:
+        """Return whether a client that has not returned yet may need the graph of a released key."""
+        return any(key in spare.outputs for spare in self._spares)
+
+    async def _restore_spares(self, missing: Mapping[Key, int]) -> None:
+        """Restore the spare outputs that are `missing` in this generation, or that exist without a definition."""
+        tasks = self._scheduler.tasks
+        for spare in list(self._spares):
+            undefined = self.generations.get_by_key(k for k in spare.outputs if restore.lacks_definition(tasks.get(k)))
+            if keys := {key for key, value in {**undefined, **missing}.items() if spare.outputs.get(key) == value}:
+                for key in keys:
+                    del spare.outputs[key]
+                await self._restore(SPARE_HOLDER, spare.graphs, keys, spare.values, (), keys - missing.keys(), ())
+
+    async def _restore(
+        self,
+        client: str,
+        graphs: Sequence[GraphMessage | Graph],
+        keys: Collection[Key],
+        generations: Mapping[Key, int | None],
+        finished: Collection[Key],
+        inactive: Collection[Key],
+        abandoned: Collection[Key],
+    ) -> Progress:
         scheduler, self._is_restart = self._scheduler, True
         finished, abandoned, active = set(finished), set(abandoned), set(keys).difference(inactive)
         self._pending_restores += 1
@@ -360,6 +399,8 @@ class Adoption:
                 tasks.pop(key, None)  # A new instance would not have the actor's state.
             referenced = {*keys, *list_keys(tasks)}
             known = {key: known[key] for key in known.keys() & referenced}
+            if client != SPARE_HOLDER and (outputs := find_spare_outputs(loaded, referenced)):
+                self._spares.append(SpareGraphs(loaded, generations, outputs))
             await self.wait_for_workers()
             await self._wait_for_data(client, tasks, active, abandoned, known)
         finally:
@@ -445,8 +486,12 @@ class Adoption:
             self._supersede(tasks, generations)
             self.claim(generations)
             needed = find_needed(tasks, keys, self._is_available)
-            if all(self._is_defined(tasks, key) or key in abandoned for key in needed):
+            if not (missing := [key for key in needed if not self._is_defined(tasks, key) and key not in abandoned]):
                 return
+            if spare := {key: generations[key] for key in generations.keys() & missing if self.is_spare(key)}:
+                await self._restore_spares(spare)
+                if any(key in self._scheduler.tasks for key in spare):
+                    continue
             nodes = self._registry.nodes
             is_late = any(name in nodes and nodes[name].health is not Health.DEAD for name in self._absent_nodes)
             if client in self._scheduler.client_comms and self.awaits_datasets():  # A dataset may define the key.
@@ -549,6 +594,7 @@ def _explain_loss(key: Key, is_abandoned: bool) -> str:
             "`mesh clusters logs` to see why. If it ran out of memory, use fewer tasks or smaller arguments."
         )
     return (
-        f"The scheduler was restarted, and no worker has kept the value of {key!r}. Scattered data and actors cannot "
-        "be computed again. Scatter or submit the value again."
+        f"The scheduler was restarted, and no worker has kept the value of {key!r}. No client has its "
+        "graph: it is scattered data or an actor, or the client that submitted it has closed. Scatter or submit the "
+        "value again."
     )

@@ -46,6 +46,28 @@ class Graph:
         return None if fields is None else GraphGenerations(*fields)
 
 
+@dataclass(frozen=True, slots=True)
+class SpareGraphs:
+    """The graphs of a client, for the outputs that it has released. Another client may have futures for them."""
+
+    graphs: Sequence[Graph]
+    values: Mapping[Key, int | None]
+    """See `drop_outdated`."""
+    outputs: dict[Key, int]
+    """The generations of the outputs that are not restored yet."""
+
+
+def find_spare_outputs(graphs: Sequence[Graph], restored: Collection[Key]) -> dict[Key, int]:
+    """Return the generations of the outputs that can be computed again, but are not among the `restored` keys."""
+    return {
+        key: known.get(key)
+        for graph in graphs
+        if (known := graph.generations) is not None
+        for key in (graph.tasks.keys() & graph.message["keys"]).difference(graph.actors)
+        if key not in restored
+    }
+
+
 def list_keys(tasks: Tasks) -> set[Key]:
     """Return the keys of `tasks` and of their inputs."""
     return {*tasks, *(key for task in tasks.values() for key in task.dependencies)}

@@ -167,7 +167,7 @@ class SchedulerFailover(SchedulerPlugin):
             self._scheduler.client_send(client, {"op": ACCEPT_OP, "number": number, "generations": tuple(generations)})
 
     def _probe(self, client: str, number: int, keys: Collection[Key], values: Collection[Key]) -> None:
-        forgotten = [key for key in keys if key not in self._scheduler.tasks]
+        forgotten = [key for key in keys if key not in self._scheduler.tasks and not self._adoption.is_spare(key)]
         generations = self._generations.get_by_key(values)
         reply = {"op": PROBE_OP, "number": number, "forgotten": forgotten, "generations": generations}
         self._scheduler.client_send(client, reply)

@@ -150,6 +150,7 @@ class FireAndForgetBatches:
     def _prune_unstored(self, stored: Collection[Key]) -> None:
         # Dask never releases a key whose task had ended before the call of `fire_and_forget`.
         if ended := list(filter(self._has_ended, self._unstored)):
+            self._log_losses(ended)
             self._scheduler.client_releases_keys(ended, FIRE_AND_FORGET)
         tasks, wanted = self._scheduler.tasks, self._scheduler.clients[FIRE_AND_FORGET].wants_what
         self._unstored = {k: at for k, at in self._unstored.items() if k not in stored and tasks.get(k) in wanted}

@@ -447,6 +447,25 @@ def test_dropped_cancelled_future_keeps_later_definition(shared_cluster, client)
 
 
 @e2e
+def test_future_survives_release_by_its_submitter(shared_cluster, client):
+    steps, queue = Steps(shared_cluster), Queue()
+    with shared_cluster.dask_client(set_as_default=False) as submitter:
+        future = submitter.submit(steps.run, "pending", submitter.submit(steps.run, "running", block=True))
+        Queue(queue.name, submitter).put(future)
+        received = queue.get()
+        release(submitter, future)
+        steps.wait_for("running")
+        wait_for(lambda: client.scheduler_comm.journal.get_values().get(received.key), "the generation")
+        for _ in range(2):
+            with outage(shared_cluster, submitter):
+                pass
+            wait_for_restore(client)
+        steps.release()
+        assert received.result(TIMEOUT) == 2
+    assert steps.get_counts() == {"running": 1, "pending": 1}
+
+
+@e2e
 def test_copies_and_shared_work_are_adopted(shared_cluster, client):
     steps = Steps(shared_cluster)
     copied = client.submit(steps.run, "copied", workers=["desk"], allow_other_workers=True)

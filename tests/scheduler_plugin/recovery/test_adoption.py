@@ -152,6 +152,33 @@ async def test_replaced_placeholder_gets_generation_of_its_graph(cluster):
     assert cluster.plugin.recovery.adoption.generations.get_by_key(["x"]) == {"x": 1}
 
 
+@pytest.mark.parametrize("order", ["submitter first", "receiver first", "late submitter"])
+async def test_released_output_is_restored_for_another_client(cluster, monkeypatch, order):
+    restorer, future = cluster.plugin.recovery.adoption, Future("z", cluster.client)
+    restorer.expect([], is_restart=True)
+    monkeypatch.setattr(adoption, "MIN_DATA_WAIT", 0 if order == "late submitter" else math.inf)
+    graphs = [make_graph(0, Task("x", abs, -3)), make_graph(1, Task("y", abs, TaskRef("x")), x=0)]
+    receive = restore_client(cluster, make_graph(2, Task("z", abs, TaskRef("y")), y=1))
+    submit = restorer.restore("submitter", [*graphs, make_graph(1, Task("unused", abs, 1))], [], {})
+    if order == "receiver first":
+        await asyncio.gather(receive, submit)
+    else:
+        for step in (submit, receive) if order == "submitter first" else (receive, submit):
+            await step
+    await async_wait_for(lambda: future.status == "finished")
+    assert await future == 3
+    assert {key for key, ts in cluster.scheduler.tasks.items() if ts.who_wants} == {"z"}
+    assert ("unused" in cluster.scheduler.tasks, restorer.is_spare("unused")) == (False, True)
+
+
+async def test_released_output_of_another_generation_is_not_restored(cluster):
+    restorer = cluster.plugin.recovery.adoption
+    restorer.expect([], is_restart=True)
+    await restorer.restore("submitter", [make_graph(0, Task("x", abs, -3))], [], {})
+    await restorer.restore("receiver", [], ["x"], {"x": 1})
+    assert cluster.scheduler.tasks["x"].state == "erred"
+
+
 @pytest.mark.parametrize("target", ["desk", "rack"])
 async def test_scatter_replaces_released_task(cluster, target):
     register_result(cluster, "desk", "y", 1)
