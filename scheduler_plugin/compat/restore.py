@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 import time
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
@@ -12,9 +12,11 @@ import dask.order
 from dask._task_spec import Alias, GraphNode, Task
 from dask.typing import Key
 from distributed import metrics
+from distributed.core import error_message
 from distributed.protocol import Serialized, deserialize, pickle
 from distributed.scheduler import Recs, Scheduler, TaskState, WorkerState, _materialize_graph
 from distributed.shuffle._core import ShuffleRunSpec, id_from_key
+from distributed.shuffle._exceptions import P2PConsistencyError
 
 from computemesh.protocol.failover import raise_lost
 from computemesh.scheduler_plugin.compat.adapter import SchedulerAdapter
@@ -44,6 +46,22 @@ def ignore_unknown_spans(adapter: SchedulerAdapter) -> None:
             original(ws, {labels: value for labels, value in data.items() if labels[1] in spans.spans})
 
         adapter.patches.patch_method(spans, "heartbeat", heartbeat)
+
+
+def make_error_reply(error: Exception) -> object:
+    """Return a response that raises `error` in the caller. Raising it in a handler would log a traceback."""
+    return error_message(error, status="uncaught-error")
+
+
+def reject_unknown_shuffles(adapter: SchedulerAdapter) -> None:
+    """Reject the requests from a previous scheduler's shuffle tasks. Dask would log a `KeyError` for each one."""
+
+    async def restrict(operation: str, arguments: Mapping[str, Any], call: Callable[[], Awaitable[object]]) -> object:
+        if arguments["id"] not in adapter.scheduler.extensions["shuffle"].active_shuffles:
+            return make_error_reply(P2PConsistencyError(f"The shuffle {arguments['id']} is not running."))
+        return await call()
+
+    adapter.wrap_handlers("shuffle_restrict_task", restrict)
 
 
 def is_alias(task: GraphNode | None) -> bool:

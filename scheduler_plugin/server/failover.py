@@ -35,6 +35,7 @@ from computemesh.protocol.failover import (
     ObjectName,
 )
 from computemesh.scheduler_plugin.allocation.demand import TASK_CLIENT_PREFIX
+from computemesh.scheduler_plugin.compat import restore
 from computemesh.scheduler_plugin.compat.adapter import SchedulerAdapter
 from computemesh.scheduler_plugin.recovery.adoption import Adoption
 from computemesh.scheduler_plugin.recovery.generations import supports_failover
@@ -78,6 +79,7 @@ class SchedulerFailover(SchedulerPlugin):
         adapter.add_handlers({RESTORE_OP: self._restore, PROBE_OP: self._probe}, stream=True)
         for prefix, kind in _KINDS.items():
             adapter.wrap_handlers(prefix, partial(self._use_object, kind))
+        restore.reject_unknown_shuffles(adapter)
         self._scheduler.add_plugin(self)
 
     # The announcement
@@ -132,10 +134,11 @@ class SchedulerFailover(SchedulerPlugin):
         if lost := next((name for name in names if name in self._lost_names), None):
             if operation == "semaphore_refresh_leases":  # This call runs in the background.
                 return None
-            raise SchedulerRestartedError(
+            text = (
                 f"The scheduler was restarted, and has lost the state of the {kind} {lost[1]!r}. Use another name, or "
                 "stop the cluster with `mesh clusters stop` to use this one again."
             )
+            return restore.make_error_reply(SchedulerRestartedError(text))
         if added := [name for name in names if name not in self._names]:
             self._names.update(dict.fromkeys(added, time.monotonic() + ANNOUNCEMENT_DELAY))
             self._announce(added, self._scheduler.workers, self._clients)

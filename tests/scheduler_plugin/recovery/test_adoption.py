@@ -10,6 +10,7 @@ from concurrent.futures import CancelledError
 import pytest
 from dask._task_spec import Task, TaskRef
 from distributed import Future
+from distributed.shuffle._exceptions import P2PConsistencyError
 
 from computemesh.exceptions import SchedulerRestartedError
 from computemesh.protocol.failover import GENERATIONS_FIELD, INVENTORY_KEY, Inventory, StoredResult
@@ -28,7 +29,8 @@ BARRIER = "shuffle-barrier-1"
 @pytest.fixture
 async def cluster(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Mesh]:
     monkeypatch.setattr(adoption, "MIN_DATA_WAIT", 0)
-    restore.next_run_id(), restore.next_run_id()  # The tests' run IDs and generations precede this scheduler.
+    for _ in range(3):  # The tests' run IDs and generations precede this scheduler.
+        restore.next_run_id()
     async with mesh("desk", "rack", nodes=[node("desk"), node("rack")]) as cluster:
         yield cluster
 
@@ -201,6 +203,16 @@ async def test_broadcast_waits_for_deletion_of_held_value(cluster, monkeypatch):
     free_keys(**delayed[0])
     await asyncio.wait_for(replication, DEFAULT_TIMEOUT)
     assert (rack.data.get("x"), cluster.count_results(futures.values())) == (2, {"desk": 1, "rack": 1})
+
+
+async def test_lost_state_is_rejected_without_traceback(cluster, caplog):
+    failover = SchedulerFailover(cluster.plugin.adapter, cluster.plugin.recovery.adoption)
+    failover._add_lost_names([("queue", "lost")])
+    with pytest.raises(SchedulerRestartedError, match="queue 'lost'"):
+        await cluster.client.scheduler.queue_qsize(name="lost")
+    with pytest.raises(P2PConsistencyError):
+        await cluster.client.scheduler.shuffle_restrict_task(id="lost", run_id=1, key="x", worker="desk")
+    assert not [record for record in caplog.records if record.exc_info]
 
 
 async def test_graph_of_task_waits_for_other_clients(cluster):
