@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import shutil
+import signal
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -268,6 +269,13 @@ class LocalHost:
 
 
 def _describe_exit(status: int | None) -> str:
+    """Return the cause of an exit. Bubblewrap adds 128 to the number of a signal.
+
+    >>> [_describe_exit(status) for status in (-9, 137, 1, 255)]
+    ['signal 9', 'signal 9', 'status 1', 'status 255']
+    """
     if status is None:
         return "an unknown status"
+    if 0 < status - 128 < signal.NSIG:
+        return f"signal {status - 128}"
     return f"signal {-status}" if status < 0 else f"status {status}"
