@@ -65,7 +65,7 @@ def on_free_keys(worker: Worker, callback: Callable[[Collection[Key]], None]) ->
 
 
 def replace_on_scatter(worker: Worker) -> None:
-    """Let scattered data replace an existing value. Dask would keep it, although its user may have released it."""
+    """Let scattered data replace an existing value. Dask would keep the value, even if only the mesh holds it."""
     original, state = worker.update_data, worker.state
 
     def update_data(data: dict[Key, object], stimulus_id: str | None = None) -> dict[str, Any]:

@@ -63,10 +63,7 @@ MIN_WORKER_WAIT, MAX_WORKER_WAIT = 2.0, 10.0
 MIN_DATA_WAIT, MAX_DATA_WAIT = 3.0, 30.0
 """Seconds to wait for a value without a graph. Another client may restore it, or a late worker may have it."""
 POLL_INTERVAL = 0.02  # seconds
-_CONFLICT = (
-    "The scheduler was restarted, and has restored another computation with the same key. Submit the task again with "
-    "another key."
-)
+_CONFLICT = "The scheduler was restarted, and has restored another computation with the same key. Use another key."
 _PENDING_STATES = frozenset({"waiting", "queued", "no-worker"})
 
 
@@ -301,15 +298,15 @@ class Adoption:
         for ws, held in self._results.items():
             results = [held.pop(key) for key in held.keys() & generations.keys()]
             new = {
-                result.key: result.nbytes
+                result.key: result
                 for result in results
                 if result.key not in scheduler.tasks
                 and self.generations.is_current(result.run_id, generations[result.key])
             }
             self._discard_attempts(new)
-            for key, nbytes in new.items():
-                scheduler.new_task(key, None, "memory").set_nbytes(nbytes)
-            self.generations.assign({key: generations[key] for key in new})
+            for key, result in new.items():
+                scheduler.new_task(key, None, "memory").set_nbytes(result.nbytes)
+                self.generations.record_adoption(key, generations[key], result.run_id)
             with restore.mute_reports(scheduler):
                 scheduler.client_desires_keys(new, HOLDER)
             restore.free_keys(scheduler, ws.address, [item.key for item in results if item.key not in scheduler.tasks])
@@ -449,6 +446,7 @@ class Adoption:
 
     def _supersede(self, tasks: Tasks, generations: Mapping[Key, int]) -> None:
         """Release the tasks of an earlier use of these keys. A stored graph may have restored them."""
+        self.generations.advance(generations)
         existing = self.generations.get_by_key({*tasks, *generations})
         self._redefine([key for key, generation in existing.items() if generation < generations.get(key, math.inf)])
 
@@ -457,7 +455,9 @@ class Adoption:
 
         This happens if a dataset is restored although it was released, and one of its keys was used again.
         """
-        others = {key: self._scheduler.tasks[key].run_spec for key in self.generations.find_different(generations)}
+        others = {
+            key: self._scheduler.tasks[key].run_spec for key in self.generations.find_different(generations, tasks)
+        }
         conflicts = find_conflicts(tasks, others)
         for key, task in list(tasks.items()) if conflicts else ():
             if key in conflicts:
@@ -594,7 +594,6 @@ def _explain_loss(key: Key, is_abandoned: bool) -> str:
             "`mesh clusters logs` to see why. If it ran out of memory, use fewer tasks or smaller arguments."
         )
     return (
-        f"The scheduler was restarted, and no worker has kept the value of {key!r}. No client has its "
-        "graph: it is scattered data or an actor, or the client that submitted it has closed. Scatter or submit the "
-        "value again."
+        f"The scheduler was restarted, and no worker has kept the value of {key!r}. Scattered data, "
+        "actors and the tasks of closed clients cannot be computed again. Scatter or submit the value again."
     )

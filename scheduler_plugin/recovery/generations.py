@@ -9,7 +9,7 @@ Workers know the run IDs of their work. Clients and stored datasets keep the gen
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from weakref import WeakKeyDictionary, WeakSet
 
 from dask.typing import Key
@@ -33,6 +33,7 @@ class Generations:
         self._scheduler = adapter.scheduler
         self._first_run_id = next_run_id()
         self._by_task: WeakKeyDictionary[TaskState, int] = WeakKeyDictionary()
+        self._adopted: WeakKeyDictionary[TaskState, int] = WeakKeyDictionary()
         self._restarted: WeakSet[TaskState] = WeakSet()
         self.graph_added: Hook[str, GraphGenerations] = Hook()
         """Called with the client and the generations of each graph."""
@@ -63,10 +64,33 @@ class Generations:
         # After `mesh restore`, the counter can be behind that of a previous scheduler. The order then proves nothing.
         return generation <= run_id < self._first_run_id
 
-    def find_different(self, generations: Mapping[Key, int]) -> list[Key]:
-        """Return the keys whose tasks have another generation from a previous scheduler."""
-        existing = self.get_by_key(generations)
-        return [key for key, value in existing.items() if value != generations[key] and value < self._first_run_id]
+    def record_adoption(self, key: Key, generation: int, run_id: int) -> None:
+        """Record that a result with `run_id` was adopted for this generation."""
+        ts = self._scheduler.tasks[key]
+        self._by_task[ts], self._adopted[ts] = generation, run_id
+
+    def advance(self, generations: Mapping[Key, int]) -> None:
+        """Give an adopted value a later generation if it is valid for that one too.
+
+        A graph keeps the generation of a scattered input, although the same data may have been scattered again.
+        """
+        for key, generation in generations.items():
+            ts = self._scheduler.tasks.get(key)
+            if ts is not None and ts.run_spec is None and self.is_current(self._adopted.get(ts, -1), generation):
+                self._by_task[ts] = max(self.get(ts), generation)
+
+    def find_different(self, generations: Mapping[Key, int], defined: Collection[Key]) -> list[Key]:
+        """Return the keys whose tasks have another generation from a previous scheduler.
+
+        A later value does not count for a key that is not `defined`, because it may be the same data.
+        """
+        tasks = self._scheduler.tasks
+        return [
+            key
+            for key, existing in self.get_by_key(generations).items()
+            if existing != generations[key] and existing < self._first_run_id
+            if existing < generations[key] or key in defined or tasks[key].run_spec is not None
+        ]
 
     def reject_earlier_work(self, keys: Iterable[Key]) -> None:
         """Adopt no work for these tasks. Their generations must stay, because clients and datasets have stored them."""

@@ -167,7 +167,8 @@ def find_generations(
             inputs = {dependency for key in keys for dependency in graph.tasks[key].dependencies}
             # A persisted future is an output without a task.
             inputs.update(key for key in graph.message["keys"] if key not in values)
-            generations.update((key, known.older[key]) for key in inputs & known.older.keys() if key not in defined)
+            for key in (inputs & known.older.keys()) - defined:  # The same data may have been scattered again.
+                generations[key] = max(known.older[key], generations.get(key, 0))
             generations.update((key, known.get(key)) for key in keys)
     return generations
 

@@ -94,6 +94,18 @@ async def test_same_task_of_two_generations_is_shared(cluster):
     assert await future == 10
 
 
+@pytest.mark.parametrize(("first", "second"), [(0, 1), (1, 0)])
+@pytest.mark.parametrize("is_wanted", [True, False])
+async def test_data_that_was_scattered_again_is_shared(cluster, first, second, is_wanted):
+    register_result(cluster, "desk", "x", 7)
+    register_result(cluster, "desk", "y", 7)
+    restorer, graph = cluster.plugin.recovery.adoption, make_graph(1, Task("y", abs, TaskRef("x")), x=first)
+    await restorer.restore("first", [graph], ["x", "y"] if is_wanted else ["y"], {})
+    future = Future("x", cluster.client)
+    await restorer.restore(cluster.client.id, [], ["x"], {"x": second})
+    assert await future == 7
+
+
 async def test_earlier_generation_does_not_define_lost_input(cluster):
     future = Future("y", cluster.client)
     await restore_client(cluster, make_graph(1, Task("y", abs, TaskRef("x")), x=1))

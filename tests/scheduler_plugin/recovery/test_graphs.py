@@ -42,6 +42,10 @@ def test_generation_comes_from_defining_graph():
     assert find_generations(graphs, merge_graphs(graphs, "c")[1], {}) == {"a": 5, "c": 5, "u": 2, "s": 3}
 
 
+def test_input_that_was_scattered_again_has_latest_generation():
+    assert find_generations([make_graph("c", (2, {"s": 1}), c="s")], [["c"]], {"s": 3}) == {"c": 2, "s": 3}
+
+
 def test_unaccepted_graph_has_no_generations():
     graphs = [make_graph("x", (1, {}), x=""), make_graph("c", a="sx", c="a")]
     assert find_generations(graphs, merge_graphs(graphs, "c")[1], {"s": 2, "t": None}) == {"x": 1, "s": 2}
