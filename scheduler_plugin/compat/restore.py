@@ -185,19 +185,22 @@ def set_error(ts: TaskState, error: Exception) -> None:
     ts.exception, ts.exception_text, ts.exception_blame = pickle.dumps(error), str(error), ts
 
 
-def clear_placeholders(scheduler: Scheduler, keys: Iterable[Key]) -> set[Key]:
-    """Let a graph define the placeholders among `keys`, and release their failed dependents. Return all these keys."""
-    known = [ts for ts in map(scheduler.tasks.get, keys) if ts is not None]
-    pending = [ts for ts in known if ts.state in ("erred", "released") and is_placeholder(ts)]
+def clear_placeholders(scheduler: Scheduler, keys: Iterable[Key]) -> list[Key]:
+    """Let a graph define these placeholders. Release those that have failed, and their failed dependents.
+
+    Return the released keys that a client wants. The caller must start them.
+    """
+    pending = [ts for ts in map(scheduler.tasks.__getitem__, keys) if ts.state in ("erred", "released")]
     for ts in pending:
         ts.run_spec = ts.priority = None
-    cleared, stimulus_id = {ts.key for ts in pending}, f"mesh-restore-{time.time()}"
+    wanted, stimulus_id = [], f"mesh-restore-{time.time()}"
     while pending:
         if (ts := pending.pop()).state == "erred":
             scheduler.send_all(*scheduler._transition(ts.key, "released", stimulus_id)[1:])
             pending += ts.dependents
-            cleared.add(ts.key)
-    return cleared
+            if ts.who_wants:
+                wanted.append(ts.key)
+    return wanted
 
 
 def propagate_errors(scheduler: Scheduler, keys: Iterable[Key]) -> Recs:

@@ -99,6 +99,8 @@ class Adoption:
         self._results: dict[WorkerState, dict[Key, StoredResult]] = {}
         """The held results."""
         self._spares: list[SpareGraphs] = []
+        self._abandoned: set[Key] = set()
+        """The keys that a client has given up. Their spare graphs would crash the scheduler again."""
         self._deleting: dict[str, set[Key]] = {}
         """The held results that a scatter has replaced, by worker address, until the worker has deleted them."""
         self.generations = Generations(adapter)
@@ -353,6 +355,7 @@ class Adoption:
         keys, finished, inactive, abandoned : collection of Key
             See `computemesh.protocol.failover.ClientState`.
         """
+        self._abandoned.update(abandoned)
         try:
             progress = await self._restore(client, graphs, keys, generations, finished, inactive, abandoned)
             await self._restore_spares({})
@@ -362,18 +365,20 @@ class Adoption:
         return progress
 
     def is_spare(self, key: Key) -> bool:
-        """Return whether a client that has not returned yet may need the graph of a released key."""
+        """Return whether the graph of a released key is kept for the other clients."""
         return any(key in spare.outputs for spare in self._spares)
 
     async def _restore_spares(self, missing: Mapping[Key, int]) -> None:
         """Restore the spare outputs that are `missing` in this generation, or that exist without a definition."""
         tasks = self._scheduler.tasks
         for spare in list(self._spares):
-            undefined = self.generations.get_by_key(k for k in spare.outputs if restore.lacks_definition(tasks.get(k)))
-            if keys := {key for key, value in {**undefined, **missing}.items() if spare.outputs.get(key) == value}:
-                for key in keys:
-                    del spare.outputs[key]
-                await self._restore(SPARE_HOLDER, spare.graphs, keys, spare.values, (), keys - missing.keys(), ())
+            outputs = spare.outputs.keys() - spare.restored - self._abandoned
+            undefined = self.generations.get_by_key(key for key in outputs if restore.lacks_definition(tasks.get(key)))
+            needed = {**undefined, **missing}
+            if keys := {key for key in outputs & needed.keys() if spare.outputs[key] == needed[key]}:
+                spare.restored.update(keys)
+                inactive = [key for key in keys if key in tasks and tasks[key].state != "erred"]
+                await self._restore(SPARE_HOLDER, spare.graphs, keys, spare.values, spare.finished, inactive, ())
 
     async def _restore(
         self,
@@ -397,7 +402,7 @@ class Adoption:
             referenced = {*keys, *list_keys(tasks)}
             known = {key: known[key] for key in known.keys() & referenced}
             if client != SPARE_HOLDER and (outputs := find_spare_outputs(loaded, referenced)):
-                self._spares.append(SpareGraphs(loaded, generations, outputs))
+                self._spares.append(SpareGraphs(loaded, generations, finished, outputs))
             await self.wait_for_workers()
             await self._wait_for_data(client, tasks, active, abandoned, known)
         finally:
@@ -407,9 +412,10 @@ class Adoption:
         if conflicts and client in scheduler.client_comms:
             restore.cancel_futures(scheduler, client, conflicts.intersection(keys), _CONFLICT)
             keys, active = set(keys) - conflicts, active - conflicts
-        cleared = restore.clear_placeholders(scheduler, tasks)  # An earlier restore lacked these definitions.
-        self.generations.assign({key: known[key] for key in cleared & known.keys()})
-        retried = [key for key in cleared if scheduler.tasks[key].who_wants]
+        # An earlier restore has lacked these definitions.
+        replaced = [key for key in tasks if key in scheduler.tasks and restore.is_placeholder(scheduler.tasks[key])]
+        self.generations.assign({key: known[key] for key in replaced if key in known})
+        retried = restore.clear_placeholders(scheduler, replaced)
         self._discard_attempts(abandoned)
         # Without a generation, nothing shows that a result belongs to this use of its key.
         self._discard_results(referenced.difference(known))

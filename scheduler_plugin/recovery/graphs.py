@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from dask.typing import Key
@@ -52,9 +52,12 @@ class SpareGraphs:
 
     graphs: Sequence[Graph]
     values: Mapping[Key, int | None]
-    """See `drop_outdated`."""
-    outputs: dict[Key, int]
-    """The generations of the outputs that are not restored yet."""
+    """The generations of the client's keys that have no graph."""
+    finished: Collection[Key]
+    """The keys of the client's finished futures."""
+    outputs: Mapping[Key, int]
+    """The generations of the released outputs."""
+    restored: set[Key] = field(default_factory=set)
 
 
 def find_spare_outputs(graphs: Sequence[Graph], restored: Collection[Key]) -> dict[Key, int]:

@@ -6,6 +6,7 @@ import asyncio
 import math
 from collections.abc import AsyncIterator
 from concurrent.futures import CancelledError
+from dataclasses import replace
 
 import pytest
 from dask._task_spec import Task, TaskRef
@@ -13,7 +14,7 @@ from distributed import Future
 from distributed.shuffle._exceptions import P2PConsistencyError
 
 from computemesh.exceptions import SchedulerRestartedError
-from computemesh.protocol.failover import GENERATIONS_FIELD, INVENTORY_KEY, Inventory, StoredResult
+from computemesh.protocol.failover import GENERATIONS_FIELD, INVENTORY_KEY, Inventory, RunningAttempt, StoredResult
 from computemesh.scheduler_plugin.allocation.demand import TASK_CLIENT_PREFIX
 from computemesh.scheduler_plugin.compat import restore
 from computemesh.scheduler_plugin.recovery import adoption
@@ -167,9 +168,8 @@ async def test_replaced_placeholder_gets_generation_of_its_graph(cluster):
 
 
 @pytest.mark.parametrize("order", ["submitter first", "receiver first", "late submitter"])
-async def test_released_output_is_restored_for_another_client(cluster, monkeypatch, order):
-    restorer, future = cluster.plugin.recovery.adoption, Future("z", cluster.client)
-    restorer.expect([], is_restart=True)
+async def test_released_output_is_restored_for_another_client(cluster, restorer, monkeypatch, order):
+    future = Future("z", cluster.client)
     monkeypatch.setattr(adoption, "MIN_DATA_WAIT", 0 if order == "late submitter" else math.inf)
     graphs = [make_graph(0, Task("x", abs, -3)), make_graph(1, Task("y", abs, TaskRef("x")), x=0)]
     receive = restore_client(cluster, make_graph(2, Task("z", abs, TaskRef("y")), y=1))
@@ -185,9 +185,40 @@ async def test_released_output_is_restored_for_another_client(cluster, monkeypat
     assert ("unused" in cluster.scheduler.tasks, restorer.is_spare("unused")) == (False, True)
 
 
-async def test_released_output_of_another_generation_is_not_restored(cluster):
-    restorer = cluster.plugin.recovery.adoption
-    restorer.expect([], is_restart=True)
+@pytest.fixture
+def restorer(cluster: Mesh) -> adoption.Adoption:
+    cluster.plugin.recovery.adoption.expect([], is_restart=True)
+    return cluster.plugin.recovery.adoption
+
+
+@pytest.mark.parametrize(("reason", "state"), [("inactive", "released"), ("abandoned", "erred")])
+async def test_spare_does_not_start_ended_task(cluster, restorer, reason, state):
+    await restorer.restore("submitter", [make_graph(0, Task("x", abs, 1))], [], {})
+    await restorer.restore("receiver", [], ["x"], {"x": 0}, **{reason: ["x"]})
+    assert cluster.scheduler.tasks["x"].state == state
+
+
+async def test_spare_does_not_create_lost_actor(cluster, restorer):
+    actor = make_graph(0, Task("actor", dict))
+    graphs = [
+        replace(actor, message={**actor.message, "actors": True}),
+        make_graph(1, Task("y", bool, TaskRef("actor")), actor=0),
+    ]
+    await restorer.restore("submitter", graphs, ["actor"], {}, finished=["actor"])
+    await restorer.restore("receiver", [], ["y"], {"y": 1})
+    assert [cluster.scheduler.tasks[key].state for key in ("actor", "y")] == ["erred", "erred"]
+
+
+async def test_late_spare_keeps_running_input(cluster, restorer):
+    ws = cluster.scheduler.workers[cluster.workers["desk"].address]
+    restorer._add_attempt(ws, RunningAttempt("x", 1, seceded=False, duplicate=False, process=""))
+    await restorer.restore("receiver", [], ["y"], {"y": 1})
+    graphs = [make_graph(0, Task("x", abs, 1)), make_graph(1, Task("y", abs, TaskRef("x")), x=0)]
+    await restorer.restore("submitter", graphs, [], {})
+    assert cluster.scheduler.tasks["x"].run_id == 1
+
+
+async def test_released_output_of_another_generation_is_not_restored(cluster, restorer):
     await restorer.restore("submitter", [make_graph(0, Task("x", abs, -3))], [], {})
     await restorer.restore("receiver", [], ["x"], {"x": 1})
     assert cluster.scheduler.tasks["x"].state == "erred"
