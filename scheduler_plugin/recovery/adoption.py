@@ -560,6 +560,8 @@ class Adoption:
             self._deleting.setdefault(ws.address, set()).update(outdated)
         running = {key: self._running[key][0] for key in self._running.keys() & who_has.keys()}
         self._discard_attempts(key for key, ws in running.items() if ws.address not in who_has[key])
+        if not scheduler.workers.keys() >= {address for addresses in who_has.values() for address in addresses}:
+            return  # A worker has left, so Dask fails the call and would not add the removed replicas again.
         known = [scheduler.tasks[key] for key in who_has.keys() & scheduler.tasks.keys()]
         for ts in known:
             # These workers already have the new value, so a release must not reach them. Dask adds them again.

@@ -73,6 +73,7 @@ FUNCTIONS = {
     "distributed.comm.utils.from_frames": "frames, deserialize, deserializers, allow_offload",
     "distributed.comm.utils.to_frames": "msg, allow_offload, kwargs",
     "distributed.core.Server.handle_comm": "self, comm",
+    "distributed.core.error_message": "e, status",
     "distributed.Worker.update_data": "self, data, stimulus_id",
     "distributed.deploy.Cluster._update_worker_status": "self, op, msg",
     "distributed.node.ServerNode.start_http_server": "self, routes, dashboard_address, default_port, ssl_options",

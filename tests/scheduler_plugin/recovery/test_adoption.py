@@ -234,6 +234,12 @@ async def test_scatter_replaces_released_task(cluster, target):
     assert ({key: ts.run_spec for key, ts in cluster.scheduler.tasks.items()}, await futures["x"]) == ({"x": None}, 2)
 
 
+async def test_failed_scatter_keeps_replicas(cluster):
+    futures = await cluster.client.scatter({"x": 1}, workers=["desk"])
+    cluster.plugin.recovery.adoption.before_scatter({"y": ["tcp://gone:1"], "x": [cluster.workers["desk"].address]})
+    assert cluster.count_results(futures.values()) == {"desk": 1}
+
+
 async def test_broadcast_waits_for_deletion_of_held_value(cluster, monkeypatch):
     monkeypatch.setattr(adoption, "MAX_DATA_WAIT", math.inf)
     register_result(cluster, "rack", "x", 1)
