@@ -314,6 +314,12 @@ class Adoption:
             restore.free_keys(scheduler, ws.address, [item.key for item in results if item.key not in scheduler.tasks])
             self._add_results(ws, [result for result in results if result.key in scheduler.tasks])
 
+    def hold(self, keys: Iterable[Key]) -> None:
+        """Keep the results of restored tasks while a client is missing. It would otherwise submit them again."""
+        if self._awaits_restores():
+            with restore.mute_reports(self._scheduler):
+                self._scheduler.client_desires_keys(self.generations.find_restored(keys), HOLDER)
+
     def _discard_attempts(self, keys: Iterable[Key]) -> None:
         for key in [key for key in keys if key in self._running]:
             restore.free_keys(self._scheduler, self._running.pop(key)[0].address, [key])

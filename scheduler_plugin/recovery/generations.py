@@ -79,6 +79,10 @@ class Generations:
             if ts is not None and ts.run_spec is None and self.is_current(self._adopted.get(ts, -1), generation):
                 self._by_task[ts] = max(self.get(ts), generation)
 
+    def find_restored(self, keys: Iterable[Key]) -> list[Key]:
+        """Return the keys whose tasks were created on a previous scheduler."""
+        return [key for key, generation in self.get_by_key(keys).items() if generation < self._first_run_id]
+
     def find_different(self, generations: Mapping[Key, int], defined: Collection[Key]) -> list[Key]:
         """Return the keys whose tasks have another generation from a previous scheduler.
 

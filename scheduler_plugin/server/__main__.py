@@ -140,8 +140,9 @@ async def serve(
         datasets = DurableDatasets(
             plugin.adapter, link.storage, scheduler.workspace.staging, variables, plugin.recovery.adoption
         )
-        batches = FireAndForgetBatches(plugin.adapter, datasets, plugin.allocation.reporter.set_fire_and_forget_tasks)
-        plugin.recovery.adoption.keys_defined.connect(batches.release_reused)
+        batches = FireAndForgetBatches(
+            plugin.adapter, datasets, plugin.recovery.adoption, plugin.allocation.reporter.set_fire_and_forget_tasks
+        )
         link.handlers |= {"named-jobs": datasets.describe_jobs, "cancel-named-job": datasets.cancel_job}
         if configuration.previous_starts:
             scheduler.workspace.expect_clients(lambda: plugin.recovery.adoption.holding)

@@ -20,6 +20,7 @@ from computemesh.exceptions import RequestRejectedError, SerializationError
 from computemesh.protocol.failover import FIRE_AND_FORGET, STORE_OP
 from computemesh.scheduler_plugin.compat import restore
 from computemesh.scheduler_plugin.compat.adapter import SchedulerAdapter
+from computemesh.scheduler_plugin.recovery.adoption import Adoption
 from computemesh.scheduler_plugin.server.datasets import DurableDatasets
 from computemesh.utils.formatting import format_count
 
@@ -64,14 +65,17 @@ def select_merged(sizes: Mapping[T, int]) -> list[T]:
 class FireAndForgetBatches:
     """Handles `STORE_OP`. `run` keeps the batches up to date, and passes the number of unfinished tasks to `report`."""
 
-    def __init__(self, adapter: SchedulerAdapter, datasets: DurableDatasets, report: Callable[[int], None]) -> None:
-        self._scheduler, self._datasets, self._report = adapter.scheduler, datasets, report
+    def __init__(
+        self, adapter: SchedulerAdapter, datasets: DurableDatasets, adoption: Adoption, report: Callable[[int], None]
+    ) -> None:
+        self._scheduler, self._datasets, self._adoption, self._report = adapter.scheduler, datasets, adoption, report
         self._unstored: dict[Key, float] = {}
         """The monotonic time at which each key has arrived."""
         self._requests: dict[str, _Request] = {}
         self._retry_at = -math.inf
         self._wake = asyncio.Event()
         self._scheduler.client_desires_keys((), HOLDER)
+        adoption.keys_defined.connect(self._release_reused)
         adapter.observe_desired_keys(self._on_keys_desired)
         adapter.add_handlers({STORE_OP: self._handle_request}, stream=True)
 
@@ -103,7 +107,7 @@ class FireAndForgetBatches:
                     await self._wake.wait()
             self._wake.clear()
 
-    def release_reused(self, keys: Collection[Key]) -> None:
+    def _release_reused(self, keys: Collection[Key]) -> None:
         """Release the ended tasks that keep these keys in use. Otherwise a new graph would get their old results."""
         tasks = self._scheduler.tasks
         owners = [HOLDER, *(batch.client for batch in self._datasets.batches)]
@@ -136,6 +140,7 @@ class FireAndForgetBatches:
             if not batch.lacks_variables and (ended := list(filter(self._has_ended, batch.wanted))):
                 self._log_losses(ended)
                 self._hold(ended)
+                self._adoption.hold(ended)
                 self._scheduler.client_releases_keys(ended, batch.client)
             if not batch.wanted:
                 self._datasets.remove_batch(batch)

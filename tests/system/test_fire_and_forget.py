@@ -153,6 +153,18 @@ def test_connected_client_repeats_nothing(harness, gate, start):
     finish(process)
 
 
+def test_late_client_repeats_nothing(harness, gate, start):
+    process = start("detach(step, range(2)); pause(); client.submit(step, 2).result()")
+    gate.wait_for(2)
+    wait_for(lambda: count_batches(harness), "the batch")
+    process.send_signal(signal.SIGSTOP)
+    kill_scheduler(harness)()
+    drain(harness, gate, 2)
+    process.send_signal(signal.SIGCONT)
+    finish(process)
+    assert sorted(gate.started) == [0, 1, 2]
+
+
 @pytest.mark.parametrize("reuse", ['client.submit(step, 1, key="reused")', 'client.scatter({"reused": 1})["reused"]'])
 def test_key_of_ended_task_can_be_reused(harness, gate, start, reuse):
     process = start(
