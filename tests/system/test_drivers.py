@@ -285,6 +285,8 @@ def test_work_continues_without_database(mesh):
     assert client.submit(abs, -1).result(60) == 1
 
     mesh.database.start()
+    # After a short outage, the same leader continues. It lists the drivers before it has noticed the database.
+    wait_for(lambda: probe(harness, harness.find_leader(), "/readyz").status == 200, "the leader to be ready")
     harness.wait_for_drivers(*DRIVERS)
     assert token in {token["identifier"] for token in harness.api.get("/v1/tokens")}
     assert client.submit(abs, -2).result(60) == 2
