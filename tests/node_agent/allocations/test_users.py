@@ -104,7 +104,7 @@ async def test_removed_worker_copies_results(mesh: Mesh) -> None:
     await mesh.wait_for_worker(agent)
     data = await mesh.client.scatter("irreplaceable")
     await mesh.join("n2", *OPTIONS)
-    await async_wait_for(lambda: len(mesh.scheduler.workers) == 2)
+    await async_wait_for(lambda: len(mesh.scheduler.running) == 2)  # A worker that is starting takes no results.
     del mesh.driver.clusters["ada"]
     mesh.driver.sockets[0].allocate()
     await async_wait_for(lambda: "Removed the allocation" in agent.log())
