@@ -298,8 +298,6 @@ class Mesh:
         elif self.cluster is not None and self._owned:
             self._client = self.cluster.create_client(restart=True)
             self._client.cluster = old.cluster  # This can be a `LocalMesh`.
-            if old.status != "closed":
-                dask_compat.inherit_default_config(old, self._client)
             # Closing waits for the unreachable scheduler, so do it in the background.
             threading.Thread(target=_close_stale_client, args=(old,), name="computemesh-close", daemon=True).start()
         else:
@@ -419,7 +417,8 @@ def connect(
                 cluster.close()
                 raise
         if _current is not None and _current._client is not mesh._client:
-            dask_compat.inherit_default_config(_current._client, mesh._client)
+            if client is not None and not _current.closed:
+                dask_compat.inherit_default_config(_current._client, client)
             if not (_current.local and _current._client.futures):  # Closing would cancel these futures.
                 _current.close()
         _current, _last_failure = mesh, None

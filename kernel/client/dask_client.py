@@ -57,7 +57,9 @@ class MeshClient(Client):
         self._stop_reason = ""
         self._sent_env_vars: dict[str, str | None] = {}
         self._definitions = DefinitionReporter()
+        previous = dask_compat.get_default_client()
         super().__init__(*args, **kwargs)  # type: ignore[no-untyped-call]
+        dask_compat.inherit_default_config(previous, self)
         # The first connection should fail fast, but a restarting scheduler needs more time.
         dask_compat.set_reconnect_timeout(self, RECONNECT_TIMEOUT)
 

@@ -6,7 +6,9 @@ import asyncio
 import sys
 from typing import TYPE_CHECKING, Any
 
+import dask.config
 from dask._expr import Expr, LLGExpr
+from distributed.client import _get_global_client
 
 from computemesh.net.failover import ClientFailover
 from computemesh.net.resumable import ResumableComm
@@ -43,13 +45,18 @@ def cancel_futures(client: Client, message: str) -> None:
     client.futures.clear()
 
 
-def inherit_default_config(old: Client, new: Client) -> None:
-    """Swap the Dask settings that two default clients restore when they close.
+def get_default_client() -> Client | None:
+    """Return the open client that is Dask's default scheduler, if any."""
+    return _get_global_client() if dask.config.get("scheduler", None) == "dask.distributed" else None
 
-    Closing `old` then leaves the current settings in place, and closing `new` restores those from before `old`.
+
+def inherit_default_config(old: Client | None, new: Client) -> None:
+    """Make the default client `new` restore the Dask settings from before the default client `old`.
+
+    Only the client that closes last restores its settings. Without this function, they would depend on the order.
     """
-    if hasattr(old, "_set_config") and hasattr(new, "_set_config"):
-        old._set_config, new._set_config = new._set_config, old._set_config
+    if old is not None and hasattr(old, "_set_config") and hasattr(new, "_set_config"):
+        new._set_config = old._set_config
 
 
 def materialize_parquet_reads(expr: Expr) -> Expr:

@@ -114,6 +114,7 @@ ATTRIBUTES = (
     "distributed.Scheduler._task_prefix_count_global",
     "distributed.Worker._async_instructions",
     "distributed.Worker._workdir",
+    "distributed.client._get_global_client",
     "distributed.comm.Comm._instances",
     "distributed.comm.registry.backends",
     "distributed.comm.tcp.TCP._local_addr",

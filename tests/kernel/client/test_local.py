@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from itertools import permutations
 
 import dask
 import pytest
@@ -11,6 +12,7 @@ from distributed import Client
 import computemesh as mesh
 from computemesh.exceptions import DriverUnreachableError, NotConnectedError
 from computemesh.kernel.client import connection
+from computemesh.kernel.client.dask_client import MeshClient
 from computemesh.kernel.magics.extension import LazyMeshClient, unload_ipython_extension
 
 
@@ -66,6 +68,16 @@ def test_close_leaves_external_client_open(cluster):
         with mesh.connect(client=client) as adopted:
             assert adopted.client is client
         assert client.status == "running"
+
+
+@pytest.mark.parametrize("order", list(permutations(range(3))), ids=str)
+def test_closing_order_keeps_dask_config(cluster, order):
+    with dask.config.set(scheduler="threads"):
+        clients = [MeshClient(cluster.scheduler_address) for _ in order]
+        for index in order:
+            assert dask.config.get("scheduler") == "dask.distributed"
+            clients[index].close()
+        assert dask.config.get("scheduler") == "threads"
 
 
 def test_unload_restores_dask_config(shell):
