@@ -6,7 +6,6 @@ import asyncio
 import sys
 from typing import TYPE_CHECKING, Any
 
-import dask.config
 from dask._expr import Expr, LLGExpr
 from distributed.client import _get_global_client
 
@@ -46,16 +45,18 @@ def cancel_futures(client: Client, message: str) -> None:
 
 
 def get_default_client() -> Client | None:
-    """Return the open client that is Dask's default scheduler, if any."""
-    return _get_global_client() if dask.config.get("scheduler", None) == "dask.distributed" else None
+    """Return Dask's default client, if any."""
+    return _get_global_client()
 
 
 def inherit_default_config(old: Client | None, new: Client) -> None:
     """Make the default client `new` restore the Dask settings from before the default client `old`.
 
-    Only the client that closes last restores its settings. Without this function, they would depend on the order.
+    Only the client that closes last restores its settings. If those name another client, they are no longer valid.
     """
-    if old is not None and hasattr(old, "_set_config") and hasattr(new, "_set_config"):
+    if old is None or not hasattr(old, "_set_config") or not hasattr(new, "_set_config"):
+        return
+    if any(saved == "dask.distributed" for *_, saved in new._set_config._record):
         new._set_config = old._set_config
 
 

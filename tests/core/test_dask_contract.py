@@ -103,6 +103,7 @@ ATTRIBUTES = (
     "dask._task_spec.DataNode",
     "dask._task_spec.GraphNode",
     "dask._task_spec.NestedContainer",
+    "dask.config.set._record",
     "distributed.Client.__new__",
     "distributed.Client._event_handlers",
     "distributed.Client._is_finalizing",

@@ -80,6 +80,14 @@ def test_closing_order_keeps_dask_config(cluster, order):
         assert dask.config.get("scheduler") == "threads"
 
 
+def test_connect_to_older_client_keeps_dask_config(cluster):
+    with dask.config.set(scheduler="threads"):
+        with Client(cluster.scheduler_address) as older, Client(cluster.scheduler_address) as newer:
+            mesh.connect(client=newer)
+            mesh.connect(client=older)
+        assert dask.config.get("scheduler") == "threads"
+
+
 def test_unload_restores_dask_config(shell):
     assert isinstance(dask.config.get("scheduler"), LazyMeshClient)
     unload_ipython_extension(shell)
