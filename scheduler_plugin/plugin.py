@@ -154,6 +154,7 @@ class MeshPlugin(SchedulerPlugin):
                 lifecycle.migration.before_worker_removal,
                 lifecycle.preemption.before_worker_removal,  # Counts the remaining tasks as failed.
                 *([shuffle.before_worker_removal] if shuffle else []),
+                adoption.before_worker_removal,
             ),
             before_task_finished=(
                 adoption.consume_result,

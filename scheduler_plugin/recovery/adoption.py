@@ -30,7 +30,7 @@ from computemesh.protocol.failover import (
     StoredResult,
 )
 from computemesh.scheduler_plugin.compat import restore, task_state
-from computemesh.scheduler_plugin.compat.adapter import SchedulerAdapter, WorkerMessage
+from computemesh.scheduler_plugin.compat.adapter import SchedulerAdapter, WorkerMessage, WorkerRemoval
 from computemesh.scheduler_plugin.compat.restore import Tasks
 from computemesh.scheduler_plugin.hooks import Hook
 from computemesh.scheduler_plugin.placement.constraints import ConstraintIndex
@@ -179,6 +179,12 @@ class Adoption:
         counts = len(inventory["results"]), len(inventory["running"])
         logger.info("Worker %s has kept %d results and %d running tasks", ws.name, *counts)
 
+    def before_worker_removal(self, removal: WorkerRemoval) -> None:
+        """Stop holding the results that only this worker has. Dask would compute them again for no client."""
+        if HOLDER in self._scheduler.clients:
+            lost = [ts.key for ts in removal.worker.has_what if ts.who_has == {removal.worker}]
+            self._scheduler.client_releases_keys(lost, HOLDER)
+
     def on_worker_removed(self, address: str) -> None:
         """Forget the worker's held work."""
         self._running = {key: entry for key, entry in self._running.items() if entry[0].address != address}
@@ -315,7 +321,7 @@ class Adoption:
             self._add_results(ws, [result for result in results if result.key in scheduler.tasks])
 
     def hold(self, keys: Iterable[Key]) -> None:
-        """Keep the results of restored tasks while a client is missing. It would otherwise submit them again."""
+        """Keep the results of restored tasks while a client is missing. The client would submit the tasks again."""
         if self._awaits_restores():
             with restore.mute_reports(self._scheduler):
                 self._scheduler.client_desires_keys(self.generations.find_restored(keys), HOLDER)

@@ -264,6 +264,17 @@ async def test_lost_state_is_rejected_without_traceback(cluster, caplog):
     assert not [record for record in caplog.records if record.exc_info]
 
 
+async def test_held_result_is_not_computed_again(cluster, restorer):
+    scheduler, restorer.awaits_clients = cluster.scheduler, lambda: True
+    await restore_client(cluster, make_graph(0, Task("x", abs, 1)), client="batch")
+    await async_wait_for(lambda: scheduler.tasks["x"].state == "memory")
+    restorer.hold(["x"])
+    scheduler.client_releases_keys(["x"], "batch")
+    (ws,) = scheduler.tasks["x"].who_has
+    await scheduler.remove_worker(ws.address, stimulus_id="lost")
+    assert "x" not in scheduler.tasks
+
+
 async def test_graph_of_task_waits_for_other_clients(cluster):
     plugin, scheduler = cluster.plugin, cluster.scheduler
     failover = SchedulerFailover(plugin.adapter, plugin.recovery.adoption)
