@@ -286,9 +286,9 @@ class Adoption:
             self._redefine(keys)
 
     def _redefine(self, keys: Collection[Key]) -> None:
-        self.keys_defined(keys)
         if self._has_work:
             self._discard(self._add_dependents(keys))
+        self.keys_defined(keys)  # A listener may keep holding the keys that still exist.
 
     def _add_dependents(self, keys: Collection[Key]) -> set[Key]:
         """Return `keys` and all their dependents. Dask keeps the old definition of a key while it has a dependent."""

@@ -7,6 +7,8 @@ import math
 from collections.abc import AsyncIterator
 from concurrent.futures import CancelledError
 from dataclasses import replace
+from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 from dask._task_spec import Task, TaskRef
@@ -20,6 +22,7 @@ from computemesh.scheduler_plugin.compat import restore
 from computemesh.scheduler_plugin.recovery import adoption
 from computemesh.scheduler_plugin.recovery.graphs import Graph
 from computemesh.scheduler_plugin.server.failover import SchedulerFailover
+from computemesh.scheduler_plugin.server.fire_and_forget import FireAndForgetBatches
 from computemesh.testing import async_wait_for
 from computemesh.testing.waiting import DEFAULT_TIMEOUT
 from tests.scheduler_plugin.real_mesh import Mesh, mesh, node
@@ -273,6 +276,16 @@ async def test_held_result_is_not_computed_again(cluster, restorer):
     (ws,) = scheduler.tasks["x"].who_has
     await scheduler.remove_worker(ws.address, stimulus_id="lost")
     assert "x" not in scheduler.tasks
+
+
+async def test_held_fire_and_forget_key_can_be_reused(cluster, restorer):
+    restorer.awaits_clients = lambda: True
+    await restore_client(cluster, make_graph(0, Task("x", abs, 10)), client="batch")
+    await async_wait_for(lambda: cluster.scheduler.tasks["x"].state == "memory")
+    batch = SimpleNamespace(client="batch", wanted=["x"], lacks_variables=False)
+    datasets = SimpleNamespace(batches=[batch], save_releases=AsyncMock())
+    await FireAndForgetBatches(cluster.plugin.adapter, datasets, restorer, print)._remove_ended()
+    assert await cluster.client.submit(abs, 20, key="x") == 20
 
 
 async def test_graph_of_task_waits_for_other_clients(cluster):
