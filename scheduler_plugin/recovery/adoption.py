@@ -377,20 +377,21 @@ class Adoption:
         return progress
 
     def is_spare(self, key: Key) -> bool:
-        """Return whether the graph of a released key is kept for the other clients."""
+        """Return whether the graph of a key is kept for the other clients."""
         return any(key in spare.outputs for spare in self._spares)
 
     async def _restore_spares(self, missing: Mapping[Key, int]) -> None:
         """Restore the spare outputs that are `missing` in this generation, or that exist without a definition."""
         tasks = self._scheduler.tasks
         for spare in list(self._spares):
-            outputs = spare.outputs.keys() - spare.restored - self._abandoned
+            outputs = spare.outputs.keys() - spare.blocked - self._abandoned
             undefined = self.generations.get_by_key(key for key in outputs if restore.lacks_definition(tasks.get(key)))
             needed = {**undefined, **missing}
             if keys := {key for key in outputs & needed.keys() if spare.outputs[key] == needed[key]}:
-                spare.restored.update(keys)
+                spare.blocked.update(keys)
                 inactive = [key for key in keys if key in tasks and tasks[key].state != "erred"]
                 await self._restore(SPARE_HOLDER, spare.graphs, keys, spare.values, spare.finished, inactive, ())
+                spare.blocked.difference_update(k for k in keys if k in tasks and not restore.lacks_definition(tasks[k]))
 
     async def _restore(
         self,
@@ -413,7 +414,7 @@ class Adoption:
                 tasks.pop(key, None)  # A new instance would not have the actor's state.
             referenced = {*keys, *list_keys(tasks)}
             known = {key: known[key] for key in known.keys() & referenced}
-            if client != SPARE_HOLDER and (outputs := find_spare_outputs(loaded, referenced)):
+            if client != SPARE_HOLDER and (outputs := find_spare_outputs(loaded)):
                 self._spares.append(SpareGraphs(loaded, generations, finished, outputs))
             await self.wait_for_workers()
             await self._wait_for_data(client, tasks, active, abandoned, known)

@@ -48,7 +48,7 @@ class Graph:
 
 @dataclass(frozen=True, slots=True)
 class SpareGraphs:
-    """The graphs of a client, for the outputs that it has released. Another client may have futures for them."""
+    """The graphs of a client. Another client may need one of their outputs after this client has released it."""
 
     graphs: Sequence[Graph]
     values: Mapping[Key, int | None]
@@ -56,18 +56,18 @@ class SpareGraphs:
     finished: Collection[Key]
     """The keys of the client's finished futures."""
     outputs: Mapping[Key, int]
-    """The generations of the released outputs."""
-    restored: set[Key] = field(default_factory=set)
+    """The generations of the outputs."""
+    blocked: set[Key] = field(default_factory=set)
+    """The outputs that are being restored, or that these graphs have failed to define."""
 
 
-def find_spare_outputs(graphs: Sequence[Graph], restored: Collection[Key]) -> dict[Key, int]:
-    """Return the generations of the outputs that can be computed again, but are not among the `restored` keys."""
+def find_spare_outputs(graphs: Sequence[Graph]) -> dict[Key, int]:
+    """Return the generations of the outputs that can be computed again."""
     return {
         key: known.get(key)
         for graph in graphs
         if (known := graph.generations) is not None
         for key in (graph.tasks.keys() & graph.message["keys"]).difference(graph.actors)
-        if key not in restored
     }
 
 

@@ -188,6 +188,18 @@ async def test_released_output_is_restored_for_another_client(cluster, restorer,
     assert ("unused" in cluster.scheduler.tasks, restorer.is_spare("unused")) == (False, True)
 
 
+@pytest.mark.parametrize("holder", ["submitter", "first receiver"])
+async def test_late_receiver_gets_output_after_its_release(cluster, restorer, holder):
+    restorer.awaits_clients = lambda: True
+    await restorer.restore("submitter", [make_graph(1, Task("y", abs, -3))], ["y"] * (holder == "submitter"), {})
+    if holder != "submitter":
+        await restorer.restore(holder, [], ["y"], {"y": 1})
+    cluster.scheduler.client_releases_keys(["y"], holder)
+    future = Future("y", cluster.client)
+    await restorer.restore(cluster.client.id, [], ["y"], {"y": 1})
+    assert await future == 3
+
+
 @pytest.fixture
 def restorer(cluster: Mesh) -> adoption.Adoption:
     cluster.plugin.recovery.adoption.expect([], is_restart=True)
