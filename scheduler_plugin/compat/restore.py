@@ -143,10 +143,7 @@ def assign(scheduler: Scheduler, ts: TaskState, ws: WorkerState, run_id: int) ->
     elif start == "no-worker":
         del scheduler.unrunnable[ts]
     ts.waiting_on, ts.waiters = None, {dts for dts in ts.dependents if dts.state == "waiting"}
-    for dts in ts.dependencies:
-        if dts.state != "released":
-            dts.waiters = dts.waiters or set()
-            dts.waiters.add(ts)
+    keep_inputs(ts)
     ws.add_to_processing(ts)
     ts.processing_on, ts.run_id, ts.state = ws, run_id, "processing"
     scheduler.acquire_resources(ts, ws)
@@ -185,14 +182,19 @@ def set_error(ts: TaskState, error: Exception) -> None:
     ts.exception, ts.exception_text, ts.exception_blame = pickle.dumps(error), str(error), ts
 
 
-def clear_placeholders(scheduler: Scheduler, keys: Iterable[Key]) -> list[Key]:
-    """Let a graph define these placeholders. Release those that have failed, and their failed dependents.
+def clear_placeholders(scheduler: Scheduler, keys: Iterable[Key], tasks: Tasks) -> list[Key]:
+    """Let `tasks` define these placeholders. Release those that have failed, and their failed dependents.
 
+    A placeholder with an adopted attempt stays if an input is missing, which Dask does not allow for a running task.
     Return the released keys that a client wants. The caller must start them.
     """
-    pending = [ts for ts in map(scheduler.tasks.__getitem__, keys) if ts.state in ("erred", "released")]
-    for ts in pending:
-        ts.run_spec = ts.priority = None
+    placeholders = [scheduler.tasks[key] for key in keys]
+    pending = [ts for ts in placeholders if ts.state in ("erred", "released")]
+    for ts in placeholders:
+        if ts.state in ("erred", "released", "memory"):
+            ts.run_spec = ts.priority = None
+        elif ts.state == "processing" and all(_is_in_memory(scheduler, key) for key in tasks[ts.key].dependencies):
+            ts.run_spec = None
     wanted, stimulus_id = [], f"mesh-restore-{time.time()}"
     while pending:
         if (ts := pending.pop()).state == "erred":
@@ -201,6 +203,18 @@ def clear_placeholders(scheduler: Scheduler, keys: Iterable[Key]) -> list[Key]:
             if ts.who_wants:
                 wanted.append(ts.key)
     return wanted
+
+
+def _is_in_memory(scheduler: Scheduler, key: Key) -> bool:
+    return (ts := scheduler.tasks.get(key)) is not None and ts.state == "memory"
+
+
+def keep_inputs(ts: TaskState) -> None:
+    """Keep the inputs of a pending or running task until it has ended."""
+    for dts in ts.dependencies:
+        if dts.state != "released":
+            dts.waiters = dts.waiters or set()
+            dts.waiters.add(ts)
 
 
 def propagate_errors(scheduler: Scheduler, keys: Iterable[Key]) -> Recs:

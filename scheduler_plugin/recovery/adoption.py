@@ -428,7 +428,7 @@ class Adoption:
         # An earlier restore has lacked these definitions.
         replaced = [key for key in tasks if key in scheduler.tasks and restore.is_placeholder(scheduler.tasks[key])]
         self.generations.assign({key: known[key] for key in replaced if key in known})
-        retried = restore.clear_placeholders(scheduler, replaced)
+        retried = restore.clear_placeholders(scheduler, replaced, tasks)
         self._discard_attempts(abandoned)
         # Without a generation, nothing shows that a result belongs to this use of its key.
         self._discard_results(referenced.difference(known))
@@ -445,6 +445,9 @@ class Adoption:
             self.generations.reject_earlier_work(stale & new)
             self._discard_attempts(self._running.keys() & tasks.keys() - needed)
             running = self._attach_all(needed)
+            for key in replaced:
+                if scheduler.tasks[key].state == "processing":
+                    restore.keep_inputs(scheduler.tasks[key])
         finally:
             self._restoring = False
         for key in lost.keys() & needed - running:

@@ -164,6 +164,24 @@ async def test_task_with_another_lost_input_fails_again(cluster, other_input):
         await first
 
 
+@pytest.mark.parametrize("state", ["processing", "memory"])
+@pytest.mark.parametrize("wanted", [[], ["y"]])
+async def test_adopted_placeholder_gets_definition(cluster, restorer, wanted, state):
+    scheduler, future = cluster.scheduler, Future("y", cluster.client)
+    ws = scheduler.workers[cluster.workers["desk"].address]
+    register_result(cluster, "rack", "x", -3)
+    restorer._add_attempt(ws, RunningAttempt("y", 1, seceded=False, duplicate=False, process=""))
+    await restorer.restore(cluster.client.id, [], ["y"], {"y": 1})
+    if state == "memory":
+        register_result(cluster, "desk", "y", 3)
+    await restorer.restore("submitter", [make_graph(1, Task("y", abs, TaskRef("x")), x=1)], ["x", *wanted], {})
+    assert scheduler.tasks["y"].state == state
+    scheduler.validate_key("y")
+    await scheduler.remove_worker(ws.address, stimulus_id="lost")
+    await async_wait_for(lambda: scheduler.tasks["y"].state in ("memory", "erred"))
+    assert await future == 3
+
+
 async def test_replaced_placeholder_gets_generation_of_its_graph(cluster):
     await cluster.plugin.recovery.adoption.restore("other", [], ["x"], {"x": None})
     await restore_client(cluster, make_graph(1, Task("x", abs, -3)))
