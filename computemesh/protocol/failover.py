@@ -70,6 +70,8 @@ class StoredResult(NamedTuple):
     nbytes: int
     typename: str
     actor: bool
+    received: bool = False
+    """Whether the value was scattered or copied to the worker. Its run ID then equals its generation."""
 
 
 class RunningAttempt(NamedTuple):

@@ -14,6 +14,7 @@ from collections import deque
 from collections.abc import Collection
 from concurrent.futures import CancelledError
 from typing import Any
+from weakref import WeakKeyDictionary
 
 from dask.typing import Key
 from dask.utils import typename
@@ -75,6 +76,8 @@ class WorkerFailover:
         self._processes: dict[Key, str] = {}
         self._inherited: dict[Key, bool] = {}
         """Whether the outcome counts, for each running task that a previous scheduler has started."""
+        self._generations: WeakKeyDictionary[TaskState, int] = WeakKeyDictionary()
+        """The generations of the values that this worker has received."""
         self._connected, self._registering = True, False
         self._heartbeat: asyncio.Task[None] | None = None
         self._original_send = worker.batched_send
@@ -148,17 +151,17 @@ class WorkerFailover:
         self._inherited |= {ts.key: True for ts in running if ts.state in _KEPT_STATES}
         self._registering = True
         inventory = Inventory(
-            results=[
-                tuple(StoredResult(key, ts.run_id, ts.get_nbytes(), typename(ts.type), key in state.actors))
-                for key, ts in state.tasks.items()
-                if ts.state == "memory"
-            ],
+            results=[tuple(self._describe_result(ts)) for ts in state.tasks.values() if ts.state == "memory"],
             running=[tuple(self._describe(ts)) for ts in running if self._inherited[ts.key]],
             plugins=list(self._worker.plugins),
             clients=list(self._clients),
             names=list(self._names),
         )
         return {INVENTORY_KEY: inventory}
+
+    def _describe_result(self, ts: TaskState) -> StoredResult:
+        is_actor, is_received = ts.key in self._worker.state.actors, self._generations.get(ts) == ts.run_id
+        return StoredResult(ts.key, ts.run_id, ts.get_nbytes(), typename(ts.type), is_actor, is_received)
 
     def _describe(self, ts: TaskState) -> RunningAttempt:
         # The source of an unfinished migration resumes, and its copy is complete.
@@ -212,7 +215,7 @@ class WorkerFailover:
 
     def _set_run_id(self, key: Key, run_id: int) -> None:
         if (ts := self._worker.state.tasks.get(key)) is not None and ts.state == "memory":
-            ts.run_id = max(ts.run_id, run_id)
+            ts.run_id, self._generations[ts] = max(ts.run_id, run_id), run_id
 
 
 def _is_output(message: dict[str, Any]) -> bool:

@@ -42,10 +42,12 @@ from computemesh.scheduler_plugin.recovery.graphs import (
     find_conflicts,
     find_generations,
     find_needed,
+    find_replaced_inputs,
     find_shuffles,
     find_spare_outputs,
     list_keys,
     load_graphs,
+    may_change,
     merge_graphs,
 )
 from computemesh.scheduler_plugin.workers.registry import WorkerRegistry
@@ -300,8 +302,11 @@ class Adoption:
             pending += dependents
         return found
 
-    def claim(self, generations: Mapping[Key, int]) -> None:
-        """Add the held results of these generations to Dask's state. Discard the other held results for these keys."""
+    def claim(self, generations: Mapping[Key, int], defined: Collection[Key] = ()) -> None:
+        """Add the held results of these generations to Dask's state. Discard the other held results for these keys.
+
+        A value that is not `defined` by a graph may have been scattered again. It then keeps its later generation.
+        """
         scheduler = self._scheduler
         for ws, held in self._results.items():
             results = [held.pop(key) for key in held.keys() & generations.keys()]
@@ -314,7 +319,8 @@ class Adoption:
             self._discard_attempts(new)
             for key, result in new.items():
                 scheduler.new_task(key, None, "memory").set_nbytes(result.nbytes)
-                self.generations.record_adoption(key, generations[key], result.run_id)
+                is_exact = result.received and key not in defined
+                self.generations.assign({key: result.run_id if is_exact else generations[key]})
             with restore.mute_reports(scheduler):
                 scheduler.client_desires_keys(new, HOLDER)
             restore.free_keys(scheduler, ws.address, [item.key for item in results if item.key not in scheduler.tasks])
@@ -391,7 +397,9 @@ class Adoption:
                 spare.blocked.update(keys)
                 inactive = [key for key in keys if key in tasks and tasks[key].state != "erred"]
                 await self._restore(SPARE_HOLDER, spare.graphs, keys, spare.values, spare.finished, inactive, ())
-                spare.blocked.difference_update(k for k in keys if k in tasks and not restore.lacks_definition(tasks[k]))
+                spare.blocked.difference_update(
+                    k for k in keys if k in tasks and not restore.lacks_definition(tasks[k])
+                )
 
     async def _restore(
         self,
@@ -421,6 +429,9 @@ class Adoption:
         finally:
             self._pending_restores -= 1
 
+        if self._isolate_replaced_inputs(loaded, tasks, known, owned):
+            referenced = find_needed(tasks, keys)
+            tasks = {key: task for key, task in tasks.items() if key in referenced}
         conflicts = self._isolate_conflicts(tasks, known)
         if conflicts and client in scheduler.client_comms:
             restore.cancel_futures(scheduler, client, conflicts.intersection(keys), _CONFLICT)
@@ -468,9 +479,22 @@ class Adoption:
 
     def _supersede(self, tasks: Tasks, generations: Mapping[Key, int]) -> None:
         """Release the tasks of an earlier use of these keys. A stored graph may have restored them."""
-        self.generations.advance(generations)
         existing = self.generations.get_by_key({*tasks, *generations})
         self._redefine([key for key, generation in existing.items() if generation < generations.get(key, math.inf)])
+
+    def _isolate_replaced_inputs(
+        self, graphs: Sequence[Graph], tasks: Tasks, generations: Mapping[Key, int], owned: Sequence[Collection[Key]]
+    ) -> bool:
+        """Replace the tasks whose input has another value now with placeholders. Return whether there are any."""
+        known, latest = self._scheduler.tasks, {}
+        for key in filter(may_change, generations.keys() - tasks.keys()):
+            is_value = key in known and known[key].run_spec is None
+            latest[key] = max(generations[key], self.generations.get(known[key]) if is_value else 0)
+        replaced = find_replaced_inputs(graphs, owned, latest)
+        tasks.update(
+            (key, restore.make_placeholder(key, _explain_replacement(key, old))) for key, old in replaced.items()
+        )
+        return bool(replaced)
 
     def _isolate_conflicts(self, tasks: Tasks, generations: Mapping[Key, int]) -> set[Key]:
         """Return the keys that are in use for another computation. Remove them from `tasks`, and fail their dependents.
@@ -506,7 +530,7 @@ class Adoption:
         start = time.monotonic()
         while True:
             self._supersede(tasks, generations)
-            self.claim(generations)
+            self.claim(generations, tasks)
             needed = find_needed(tasks, keys, self._is_available)
             if not (missing := [key for key in needed if not self._is_defined(tasks, key) and key not in abandoned]):
                 return
@@ -590,6 +614,9 @@ class Adoption:
                 self._deleting.setdefault(ws.address, set()).add(ts.key)
         for ts in known:
             if ts.state != "forgotten" and restore.is_placeholder(ts):
+                for dts in ts.dependents if may_change(ts.key) else ():
+                    if dts.state != "erred":  # The user may retry a failed task with the new value.
+                        dts.run_spec = restore.make_placeholder(dts.key, _explain_replacement(dts.key, ts.key))
                 restore.turn_into_data(ts)
                 self.generations.assign({ts.key: restore.next_run_id()})
 
@@ -608,6 +635,13 @@ class Adoption:
 def _rank(attempt: RunningAttempt) -> tuple[bool, int]:
     """Order the attempts for one key. The newest one is the most likely to be current."""
     return not attempt.duplicate, attempt.run_id
+
+
+def _explain_replacement(key: Key, dependency: Key) -> str:
+    return (
+        f"The result of task {key!r} was lost. It cannot be computed again, because its input {dependency!r} has been "
+        "replaced by another value. Release the task and submit it again."
+    )
 
 
 def _explain_loss(key: Key, is_abandoned: bool) -> str:

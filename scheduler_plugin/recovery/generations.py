@@ -33,7 +33,6 @@ class Generations:
         self._scheduler = adapter.scheduler
         self._first_run_id = next_run_id()
         self._by_task: WeakKeyDictionary[TaskState, int] = WeakKeyDictionary()
-        self._adopted: WeakKeyDictionary[TaskState, int] = WeakKeyDictionary()
         self._restarted: WeakSet[TaskState] = WeakSet()
         self.graph_added: Hook[str, GraphGenerations] = Hook()
         """Called with the client and the generations of each graph."""
@@ -63,21 +62,6 @@ class Generations:
         """Return whether work from a previous scheduler belongs to a task of this generation."""
         # After `mesh restore`, the counter can be behind that of a previous scheduler. The order then proves nothing.
         return generation <= run_id < self._first_run_id
-
-    def record_adoption(self, key: Key, generation: int, run_id: int) -> None:
-        """Record that a result with `run_id` was adopted for this generation."""
-        ts = self._scheduler.tasks[key]
-        self._by_task[ts], self._adopted[ts] = generation, run_id
-
-    def advance(self, generations: Mapping[Key, int]) -> None:
-        """Give an adopted value a later generation if it is valid for that one too.
-
-        A graph keeps the generation of a scattered input, although the same data may have been scattered again.
-        """
-        for key, generation in generations.items():
-            ts = self._scheduler.tasks.get(key)
-            if ts is not None and ts.run_spec is None and self.is_current(self._adopted.get(ts, -1), generation):
-                self._by_task[ts] = max(self.get(ts), generation)
 
     def find_restored(self, keys: Iterable[Key]) -> list[Key]:
         """Return the keys whose tasks were created on a previous scheduler."""

@@ -6,6 +6,7 @@ Submitting the graphs one by one would compute released inputs again, although o
 from __future__ import annotations
 
 import logging
+import re
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -17,6 +18,8 @@ from computemesh.scheduler_plugin.compat import restore
 from computemesh.scheduler_plugin.compat.restore import Tasks
 
 logger = logging.getLogger("computemesh.scheduler_plugin")
+
+_TOKEN = re.compile(r"-[0-9a-f]{32}$")
 
 
 @dataclass(frozen=True, slots=True)
@@ -174,6 +177,25 @@ def find_generations(
                 generations[key] = max(known.older[key], generations.get(key, 0))
             generations.update((key, known.get(key)) for key in keys)
     return generations
+
+
+def may_change(key: Key) -> bool:
+    """Return whether a scattered key may stand for different values. Dask's own keys end with a hash or a UUID."""
+    return not (isinstance(key, str) and _TOKEN.search(key))
+
+
+def find_replaced_inputs(
+    graphs: Sequence[Graph], owned: Sequence[Collection[Key]], latest: Mapping[Key, int]
+) -> dict[Key, Key]:
+    """Return the tasks that have used an earlier generation of a key than `latest`, each with that key."""
+    return {
+        key: dependency
+        for graph, keys in (zip(graphs, owned, strict=True) if latest else ())
+        if (known := graph.generations) is not None
+        for key in keys
+        for dependency in graph.tasks[key].dependencies
+        if known.get(dependency) < latest.get(dependency, 0)
+    }
 
 
 def find_conflicts(tasks: Tasks, others: Mapping[Key, object]) -> set[Key]:

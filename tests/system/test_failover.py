@@ -366,6 +366,22 @@ def test_adopted_value_can_be_scattered_repeatedly(shared_cluster, client, optio
         del copies
 
 
+@e2e
+def test_lost_result_does_not_use_replaced_input(shared_cluster, client):
+    old = client.scatter({"value": 1}, workers=["desk"])["value"]
+    future = client.submit(abs, old, workers=["desk"], allow_other_workers=True)
+    wait(future)
+    release(client, old)
+    wait_for(lambda: not client.run_on_scheduler(lambda dask_scheduler: "value" in dask_scheduler.tasks), "the release")
+    with shared_cluster.dask_client(set_as_default=False) as other:
+        new = other.scatter({"value": 2}, workers=["rack"])["value"]
+        assert other.submit(abs, new, workers=["rack"], pure=False).result(TIMEOUT) == 2
+        kill(shared_cluster.scheduler_process(), shared_cluster.worker_process("desk"))
+        with pytest.raises(SchedulerRestartedError, match="'value' has been replaced"):
+            future.result(TIMEOUT)
+        assert new.result(TIMEOUT) == 2
+
+
 def is_wanted(client: str, dask_scheduler: Scheduler) -> bool:
     return bool(dask_scheduler.clients[client].wants_what)
 

@@ -51,12 +51,12 @@ async def restore_client(cluster: Mesh, *graphs: Graph, client: str = "") -> ado
     return await cluster.plugin.recovery.adoption.restore(client or cluster.client.id, graphs, keys, {})
 
 
-def register_result(cluster: Mesh, name: str, key: str, value: int) -> None:
+def register_result(cluster: Mesh, name: str, key: str, value: int, received: bool = False) -> None:
     """Let a worker report a result from a previous scheduler."""
     worker = cluster.workers[name]
     worker.update_data({key: value})
     worker.batched_stream.buffer.clear()  # The worker would report the value as new.
-    results = [tuple(StoredResult(key, 1, 28, "int", actor=False))]
+    results = [tuple(StoredResult(key, 1, 28, "int", actor=False, received=received))]
     ws = cluster.scheduler.workers[worker.address]
     ws.extra[INVENTORY_KEY] = Inventory(results=results, running=[], plugins=[], clients=[], names=[])
     cluster.plugin.recovery.adoption.on_worker_added(ws)
@@ -101,13 +101,39 @@ async def test_same_task_of_two_generations_is_shared(cluster):
 @pytest.mark.parametrize(("first", "second"), [(0, 1), (1, 0)])
 @pytest.mark.parametrize("is_wanted", [True, False])
 async def test_data_that_was_scattered_again_is_shared(cluster, first, second, is_wanted):
-    register_result(cluster, "desk", "x", 7)
+    register_result(cluster, "desk", "x", 7, received=True)
     register_result(cluster, "desk", "y", 7)
     restorer, graph = cluster.plugin.recovery.adoption, make_graph(1, Task("y", abs, TaskRef("x")), x=first)
     await restorer.restore("first", [graph], ["x", "y"] if is_wanted else ["y"], {})
     future = Future("x", cluster.client)
     await restorer.restore(cluster.client.id, [], ["x"], {"x": second})
     assert await future == 7
+
+
+@pytest.mark.parametrize("key", ["x", f"int-{'0' * 32}"])
+@pytest.mark.parametrize("owner", ["same client", "earlier client", "later client", "new scatter"])
+async def test_lost_result_does_not_use_replaced_input(cluster, restorer, owner, key):
+    register_result(cluster, "desk", "y", 7)
+    if owner != "new scatter":
+        register_result(cluster, "rack", key, 7, received=True)
+    if owner == "earlier client":
+        await restorer.restore("other", [], [key], {key: 1})
+    future, values = Future("y", cluster.client), {key: 1} if owner == "same client" else {}
+    graph = make_graph(1, Task("y", abs, TaskRef(key)), **{key: 0})
+    await restorer.restore(cluster.client.id, [graph], ["y", *values], values)
+    if owner == "later client":
+        await restorer.restore("other", [], [key], {key: 1})
+    scattered = await cluster.client.scatter({key: 7}, workers=["rack"]) if owner == "new scatter" else None
+    assert await future == 7
+    await cluster.scheduler.remove_worker(cluster.workers["desk"].address, stimulus_id="lost")
+    await async_wait_for(lambda: cluster.state(future) in ("memory", "erred"))
+    if key == "x":
+        await async_wait_for(lambda: future.status == "error")
+        with pytest.raises(SchedulerRestartedError, match="'x' has been replaced"):
+            await future
+    else:
+        assert await future == 7
+    del scattered
 
 
 async def test_earlier_generation_does_not_define_lost_input(cluster):
@@ -174,7 +200,7 @@ async def test_adopted_placeholder_gets_definition(cluster, restorer, wanted, st
     await restorer.restore(cluster.client.id, [], ["y"], {"y": 1})
     if state == "memory":
         register_result(cluster, "desk", "y", 3)
-    await restorer.restore("submitter", [make_graph(1, Task("y", abs, TaskRef("x")), x=1)], ["x", *wanted], {})
+    await restorer.restore("submitter", [make_graph(1, Task("y", abs, TaskRef("x")), x=1)], ["x", *wanted], {"x": 1})
     assert scheduler.tasks["y"].state == state
     scheduler.validate_key("y")
     await scheduler.remove_worker(ws.address, stimulus_id="lost")
