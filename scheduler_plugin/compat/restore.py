@@ -6,7 +6,7 @@ import itertools
 import time
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, cast
 
 import dask.order
 from dask._task_spec import Alias, GraphNode, Task
@@ -228,6 +228,28 @@ def propagate_errors(scheduler: Scheduler, keys: Iterable[Key]) -> Recs:
             if failed := next((dts for dts in ts.dependencies if dts.state == "erred"), None):
                 ts.exception_blame, recommendations[ts.key] = failed.exception_blame, "erred"
     return recommendations
+
+
+def detach_lost_inputs(scheduler: Scheduler, results: Collection[TaskState]) -> None:
+    """Prepare the loss of `results`. Each task that would need a failed placeholder becomes a placeholder itself.
+
+    Dask assumes that a task with a failed input has failed too, and would let it wait forever.
+    """
+    pending, seen, inputs = list(results), set(results), set()
+    while pending:
+        ts = pending.pop()
+        causes = (dts.exception_blame for dts in ts.dependencies if dts.state == "erred")
+        if placeholders := [cause.run_spec for cause in causes if cause is not None and is_placeholder(cause)]:
+            ts.run_spec = make_placeholder(ts.key, *cast("Task", placeholders[0]).args)
+            for dts in ts.dependencies:
+                dts.dependents.remove(ts)
+            inputs |= ts.dependencies
+            ts.dependencies.clear()
+        released = [dts for dts in ts.dependencies - seen if dts.state == "released"]
+        seen.update(released)
+        pending += released
+    unused: Recs = {ts.key: "forgotten" for ts in inputs if not ts.dependents and not ts.who_wants}
+    scheduler.transitions(unused, f"mesh-detach-{time.time()}")
 
 
 def turn_into_data(ts: TaskState) -> None:

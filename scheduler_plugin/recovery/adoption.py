@@ -182,10 +182,13 @@ class Adoption:
         logger.info("Worker %s has kept %d results and %d running tasks", ws.name, *counts)
 
     def before_worker_removal(self, removal: WorkerRemoval) -> None:
-        """Stop holding the results that only this worker has. Dask would compute them again for no client."""
-        if HOLDER in self._scheduler.clients:
-            lost = [ts.key for ts in removal.worker.has_what if ts.who_has == {removal.worker}]
-            self._scheduler.client_releases_keys(lost, HOLDER)
+        """Prepare the loss of the results that only this worker has."""
+        if not self._is_restart:
+            return
+        lost = [ts for ts in removal.worker.has_what if ts.who_has == {removal.worker}]
+        restore.detach_lost_inputs(self._scheduler, lost)
+        if HOLDER in self._scheduler.clients:  # Dask would compute a held result again, although no client needs it.
+            self._scheduler.client_releases_keys([ts.key for ts in lost], HOLDER)
 
     def on_worker_removed(self, address: str) -> None:
         """Forget the worker's held work."""

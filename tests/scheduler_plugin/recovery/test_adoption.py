@@ -208,6 +208,20 @@ async def test_adopted_placeholder_gets_definition(cluster, restorer, wanted, st
     assert await future == 3
 
 
+@pytest.mark.parametrize("lost", ["y", "z"])
+async def test_lost_result_fails_if_its_input_is_lost(cluster, restorer, lost):
+    for key in {"y", lost}:
+        register_result(cluster, "desk", key, 3)
+    future = Future(lost, cluster.client)
+    graphs = [make_graph(1, Task("y", abs, TaskRef("x")), x=0), make_graph(1, Task("z", abs, TaskRef("y")))]
+    await restorer.restore(cluster.client.id, graphs, {"x", "y", lost}, {"x": 0})
+    cluster.scheduler.client_releases_keys({"y"} - {lost}, cluster.client.id)
+    await cluster.scheduler.remove_worker(cluster.workers["desk"].address, stimulus_id="lost")
+    await async_wait_for(lambda: future.status == "error")
+    with pytest.raises(SchedulerRestartedError, match="value of 'x'"):
+        await future
+
+
 async def test_replaced_placeholder_gets_generation_of_its_graph(cluster):
     await cluster.plugin.recovery.adoption.restore("other", [], ["x"], {"x": None})
     await restore_client(cluster, make_graph(1, Task("x", abs, -3)))
