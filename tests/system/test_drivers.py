@@ -63,10 +63,10 @@ def probe(harness, driver, path, **headers):
     with closing(http.client.HTTPSConnection(harness.get_address(driver), context=context, timeout=30)) as connection:
         try:
             connection.request("GET", path, headers=headers)
-        except ConnectionRefusedError as error:
+            response = connection.getresponse()
+            response.text = response.read().decode()
+        except (ConnectionError, ssl.SSLEOFError) as error:  # A leader closes its connections when its term ends.
             raise DriverUnreachableError(str(error)) from None
-        response = connection.getresponse()
-        response.text = response.read().decode()
         return response
 
 
