@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Protocol
 
+from dask._task_spec import GraphNode
 from dask.typing import Key
 from distributed import SchedulerPlugin
 from distributed.active_memory_manager import ActiveMemoryManagerExtension
@@ -88,8 +89,8 @@ class SchedulerListeners:
     before_task_erred: Sequence[MessageFilter]
     before_reschedule: Sequence[MessageFilter]
     before_secession: Sequence[MessageFilter]
-    before_new_tasks: Sequence[Callable[[Collection[Key]], None]]
-    """Called with the keys that a graph defines."""
+    before_new_tasks: Sequence[Callable[[dict[Key, GraphNode]], None]]
+    """Called with the tasks that a graph defines."""
     before_scatter: Sequence[Callable[[Mapping[Key, Collection[str]]], None]]
     """Called with the workers that have received each key."""
     before_replication: Sequence[Callable[[str, Collection[Key]], Awaitable[None]]]

@@ -230,26 +230,33 @@ def propagate_errors(scheduler: Scheduler, keys: Iterable[Key]) -> Recs:
     return recommendations
 
 
-def detach_lost_inputs(scheduler: Scheduler, results: Collection[TaskState]) -> None:
-    """Prepare the loss of `results`. Each task that would need a failed placeholder becomes a placeholder itself.
-
-    Dask assumes that a task with a failed input has failed too, and would let it wait forever.
-    """
-    pending, seen, inputs = list(results), set(results), set()
+def add_released_inputs(results: Collection[TaskState]) -> set[TaskState]:
+    """Return `results` and the released tasks that Dask needs to compute them again."""
+    pending, found = list(results), set(results)
     while pending:
-        ts = pending.pop()
+        released = [dts for dts in pending.pop().dependencies - found if dts.state == "released"]
+        found.update(released)
+        pending += released
+    return found
+
+
+def detach_lost_inputs(scheduler: Scheduler, tasks: Iterable[TaskState]) -> None:
+    """Turn each task whose input has failed because of a placeholder into a placeholder without inputs.
+
+    Dask assumes that such a task has failed too. It would fail an existing result, and let a lost one wait forever.
+    """
+    inputs: set[TaskState] = set()
+    for ts in tasks:
         causes = (dts.exception_blame for dts in ts.dependencies if dts.state == "erred")
         if placeholders := [cause.run_spec for cause in causes if cause is not None and is_placeholder(cause)]:
             ts.run_spec = make_placeholder(ts.key, *cast("Task", placeholders[0]).args)
+            ts.exception_blame = None
             for dts in ts.dependencies:
                 dts.dependents.remove(ts)
             inputs |= ts.dependencies
             ts.dependencies.clear()
-        released = [dts for dts in ts.dependencies - seen if dts.state == "released"]
-        seen.update(released)
-        pending += released
-    unused: Recs = {ts.key: "forgotten" for ts in inputs if not ts.dependents and not ts.who_wants}
-    scheduler.transitions(unused, f"mesh-detach-{time.time()}")
+    if unused := [ts.key for ts in inputs if not ts.dependents and not ts.who_wants]:
+        scheduler.transitions(dict.fromkeys(unused, "forgotten"), f"mesh-detach-{time.time()}")
 
 
 def turn_into_data(ts: TaskState) -> None:

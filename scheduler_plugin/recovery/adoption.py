@@ -186,7 +186,7 @@ class Adoption:
         if not self._is_restart:
             return
         lost = [ts for ts in removal.worker.has_what if ts.who_has == {removal.worker}]
-        restore.detach_lost_inputs(self._scheduler, lost)
+        restore.detach_lost_inputs(self._scheduler, restore.add_released_inputs(lost))
         if HOLDER in self._scheduler.clients:  # Dask would compute a held result again, although no client needs it.
             self._scheduler.client_releases_keys([ts.key for ts in lost], HOLDER)
 
@@ -285,10 +285,13 @@ class Adoption:
 
     # Graphs
 
-    def before_new_tasks(self, keys: Collection[Key]) -> None:
-        """Discard the held work for the keys that a new graph defines."""
+    def before_new_tasks(self, tasks: Tasks) -> None:
+        """Discard the held work for the keys that a new graph defines, and protect the results that it uses."""
         if not self._restoring:
-            self._redefine(keys)
+            self._redefine(tasks)
+        if self._is_restart:
+            inputs = map(self._scheduler.tasks.get, list_keys(tasks) - tasks.keys())
+            restore.detach_lost_inputs(self._scheduler, [ts for ts in inputs if ts and ts.state == "memory"])
 
     def _redefine(self, keys: Collection[Key]) -> None:
         if self._has_work:

@@ -222,6 +222,22 @@ async def test_lost_result_fails_if_its_input_is_lost(cluster, restorer, lost):
         await future
 
 
+@pytest.mark.parametrize("failed_first", [True, False])
+@pytest.mark.parametrize("use", ["new graph", "restored graph"])
+async def test_result_of_lost_input_can_be_used(cluster, restorer, failed_first, use):
+    register_result(cluster, "desk", "y", 3)
+    if failed_first:
+        await restorer.restore("other", [], ["x"], {"x": 0})
+    future, graph = Future("y", cluster.client), make_graph(1, Task("y", abs, TaskRef("x")), x=0)
+    await restorer.restore(cluster.client.id, [graph], ["x", "y"], {"x": 0})
+    if use == "new graph":
+        result = cluster.client.submit(abs, future)
+    else:
+        result = Future("z", cluster.client)
+        await restore_client(cluster, make_graph(2, Task("z", abs, TaskRef("y")), y=1))
+    assert [await asyncio.wait_for(result, DEFAULT_TIMEOUT), await future] == [3, 3]
+
+
 async def test_replaced_placeholder_gets_generation_of_its_graph(cluster):
     await cluster.plugin.recovery.adoption.restore("other", [], ["x"], {"x": None})
     await restore_client(cluster, make_graph(1, Task("x", abs, -3)))
