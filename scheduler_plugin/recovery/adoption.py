@@ -491,10 +491,10 @@ class Adoption:
     def _isolate_replaced_inputs(
         self, graphs: Sequence[Graph], tasks: Tasks, generations: Mapping[Key, int], owned: Sequence[Collection[Key]]
     ) -> bool:
-        """Replace the tasks whose input has another value now with placeholders. Return whether there are any."""
+        """Turn each task with a replaced input into a placeholder. Return whether there are any."""
         known, latest = self._scheduler.tasks, {}
-        for key in filter(may_change, generations.keys() - tasks.keys()):
-            is_value = key in known and known[key].run_spec is None
+        for key in filter(may_change, generations):
+            is_value = key not in tasks and key in known and known[key].run_spec is None
             latest[key] = max(generations[key], self.generations.get(known[key]) if is_value else 0)
         replaced = find_replaced_inputs(graphs, owned, latest)
         tasks.update(

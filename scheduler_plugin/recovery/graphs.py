@@ -19,7 +19,7 @@ from computemesh.scheduler_plugin.compat.restore import Tasks
 
 logger = logging.getLogger("computemesh.scheduler_plugin")
 
-_TOKEN = re.compile(r"-[0-9a-f]{32}$")
+_TOKEN = re.compile(r"[0-9a-f]{8}(-?[0-9a-f]{4}){3}-?[0-9a-f]{12}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -180,8 +180,8 @@ def find_generations(
 
 
 def may_change(key: Key) -> bool:
-    """Return whether a scattered key may stand for different values. Dask's own keys end with a hash or a UUID."""
-    return not (isinstance(key, str) and _TOKEN.search(key))
+    """Return whether a key may stand for different values. Dask's own keys contain a hash or a UUID."""
+    return _TOKEN.search(str(key)) is None
 
 
 def find_replaced_inputs(

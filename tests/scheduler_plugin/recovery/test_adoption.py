@@ -238,6 +238,13 @@ async def test_result_of_lost_input_can_be_used(cluster, restorer, failed_first,
     assert [await asyncio.wait_for(result, DEFAULT_TIMEOUT), await future] == [3, 3]
 
 
+async def test_lost_result_does_not_use_task_that_replaced_its_input(cluster):
+    future = Future("y", cluster.client)
+    await restore_client(cluster, make_graph(1, Task("y", abs, TaskRef("x")), x=0), make_graph(2, Task("x", abs, 9)))
+    with pytest.raises(SchedulerRestartedError, match="'x' has been replaced"):
+        await future
+
+
 async def test_replaced_placeholder_gets_generation_of_its_graph(cluster):
     await cluster.plugin.recovery.adoption.restore("other", [], ["x"], {"x": None})
     await restore_client(cluster, make_graph(1, Task("x", abs, -3)))
