@@ -505,11 +505,13 @@ class Adoption:
     def _isolate_conflicts(self, tasks: Tasks, generations: Mapping[Key, int]) -> set[Key]:
         """Return the keys that are in use for another computation. Remove them from `tasks`, and fail their dependents.
 
-        This happens if a dataset is restored although it was released, and one of its keys was used again.
+        This happens if a dataset is restored although it was released, and one of its keys was used again. It also
+        happens if a client has used a key since the restart, before a late client or a spare graph restores that key.
         """
-        others = {
-            key: self._scheduler.tasks[key].run_spec for key in self.generations.find_different(generations, tasks)
-        }
+        known = self._scheduler.tasks
+        shared = filter(may_change, generations.keys() & tasks.keys() & known.keys())
+        reused = [key for key in self.generations.find_new(shared) if not restore.is_placeholder(known[key])]
+        others = {key: known[key].run_spec for key in (*self.generations.find_different(generations, tasks), *reused)}
         conflicts = find_conflicts(tasks, others)
         for key, task in list(tasks.items()) if conflicts else ():
             if key in conflicts:

@@ -67,6 +67,10 @@ class Generations:
         """Return the keys whose tasks were created on a previous scheduler."""
         return [key for key, generation in self.get_by_key(keys).items() if generation < self._first_run_id]
 
+    def find_new(self, keys: Iterable[Key]) -> list[Key]:
+        """Return the keys whose tasks were created on this scheduler."""
+        return [key for key, generation in self.get_by_key(keys).items() if generation >= self._first_run_id]
+
     def find_different(self, generations: Mapping[Key, int], defined: Collection[Key]) -> list[Key]:
         """Return the keys whose tasks have another generation from a previous scheduler.
 

@@ -245,6 +245,22 @@ async def test_lost_result_does_not_use_task_that_replaced_its_input(cluster):
         await future
 
 
+@pytest.mark.parametrize("source", ["spare", "own graph"])
+@pytest.mark.parametrize("argument", [10, 99])
+async def test_late_client_does_not_use_reused_key(cluster, restorer, source, argument):
+    graphs = [make_graph(1, Task("x", abs, 10), Task("y", abs, TaskRef("x")))]
+    restorer.awaits_clients = lambda: True
+    await restorer.restore("submitter", graphs, [], {})
+    reused, future = cluster.client.submit(abs, argument, key="x"), Future("y", cluster.client)
+    assert await reused == argument
+    await restorer.restore(cluster.client.id, [] if source == "spare" else graphs, ["y"], {"y": 1})
+    if argument == 10:
+        assert await future == 10
+    else:
+        with pytest.raises(SchedulerRestartedError, match="another computation with the same key"):
+            await future
+
+
 async def test_replaced_placeholder_gets_generation_of_its_graph(cluster):
     await cluster.plugin.recovery.adoption.restore("other", [], ["x"], {"x": None})
     await restore_client(cluster, make_graph(1, Task("x", abs, -3)))
