@@ -238,6 +238,23 @@ async def test_result_of_lost_input_can_be_used(cluster, restorer, failed_first,
     assert [await asyncio.wait_for(result, DEFAULT_TIMEOUT), await future] == [3, 3]
 
 
+@pytest.mark.parametrize("use", ["new graph", "restored graph"])
+async def test_detached_input_is_forgotten(cluster, restorer, use):
+    register_result(cluster, "desk", "y", 3)
+    graph = make_graph(1, Task("step", abs, TaskRef("x")), Task("y", abs, TaskRef("step")), x=0)
+    future = Future("y", cluster.client)
+    await restorer.restore(cluster.client.id, [graph], ["x", "y"], {"x": 0})
+    if use == "new graph":
+        result = cluster.client.submit(abs, future, key="z")
+    else:
+        result = Future("z", cluster.client)
+        await restore_client(cluster, make_graph(2, Task("z", abs, TaskRef("y")), y=1))
+    assert await result == 3
+    cluster.scheduler.client_releases_keys(["x", "y", "z"], cluster.client.id)
+    restorer._discard(["y"])
+    assert not cluster.scheduler.tasks
+
+
 async def test_lost_result_does_not_use_task_that_replaced_its_input(cluster):
     future = Future("y", cluster.client)
     await restore_client(cluster, make_graph(1, Task("y", abs, TaskRef("x")), x=0), make_graph(2, Task("x", abs, 9)))
