@@ -38,6 +38,7 @@ from distributed import (
 )
 
 from computemesh.exceptions import SchedulerRestartedError
+from computemesh.scheduler_plugin import MeshPlugin
 from computemesh.testing import MeshHarness, is_alive, run_cli, wait_for
 from tests.system.conftest import wait_for_file
 from tests.system.kernels import get_variables, start_kernel, start_mesh
@@ -353,12 +354,14 @@ def test_adopted_value_can_be_scattered_repeatedly(shared_cluster, client, optio
     future = client.scatter({"value": 1}, workers=["desk"])["value"]
     with outage(shared_cluster, client):
         pass
+    # As in Dask, a deletion of the old value can hit the new one. No timer may start one during the scatter.
+    client.amm.stop()
+    client.run_on_scheduler(keep_holding)
     assert client.submit(abs, future, workers=["rack"], pure=False).result(TIMEOUT) == 1
     for value in (2, 3):
         release(client, future)
-        # As in Dask, a value can be deleted if it arrives before the release of its predecessor.
         wait_for(lambda: not client.run_on_scheduler(is_wanted, client.id), "the scheduler to handle the release")
-        if value == 3:
+        if not client.run_on_scheduler(lambda dask_scheduler: "value" in dask_scheduler.tasks):
             wait_for(lambda: not any(client.run(lambda dask_worker: len(dask_worker.data)).values()), "the deletion")
         future = client.scatter({"value": value}, **options)["value"]
         copies = [client.submit(abs, future, workers=[node], pure=False) for node in ("desk", "rack")]
@@ -380,6 +383,10 @@ def test_lost_result_does_not_use_replaced_input(shared_cluster, client):
         with pytest.raises(SchedulerRestartedError, match="'value' has been replaced"):
             future.result(TIMEOUT)
         assert new.result(TIMEOUT) == 2
+
+
+def keep_holding(dask_scheduler: Scheduler) -> None:
+    dask_scheduler.plugins[MeshPlugin.name].recovery.adoption.awaits_clients = lambda: True
 
 
 def is_wanted(client: str, dask_scheduler: Scheduler) -> bool:
