@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import queue
 import re
 import selectors
@@ -153,6 +154,8 @@ class Database:
             isolation_level="READ COMMITTED",
         )
 
+        logging.getLogger("sqlalchemy.pool.impl.QueuePool").addFilter(_is_unexpected)
+
         @sa.event.listens_for(engine, "checkout")
         def discard_if_closed(connection: Connection, *_: object) -> None:
             if connection.closed or connection.has_input():
@@ -207,6 +210,11 @@ def is_outage(error: BaseException) -> bool:
 def is_misconfigured(error: BaseException) -> bool:
     """Return whether a connection attempt failed for a reason that a retry does not fix."""
     return isinstance(error, UnsuitableServerError) or bool(_REJECTED.search(str(error)))
+
+
+def _is_unexpected(record: logging.LogRecord) -> bool:
+    """Hide the traceback that SQLAlchemy logs if an outage interrupts its cleanup. The store reports the outage."""
+    return not (record.exc_info and record.exc_info[1] is not None and is_outage(record.exc_info[1]))
 
 
 def _split_hosts(parameters: dict[str, str]) -> list[dict[str, str]]:

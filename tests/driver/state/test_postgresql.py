@@ -22,7 +22,7 @@ from computemesh.driver.state.errors import (
 )
 from computemesh.driver.state.event_log import EventLog
 from computemesh.driver.state.recovery import open_journal, register_authority
-from computemesh.driver.state.store import StateStore, upsert
+from computemesh.driver.state.store import STREAMED, StateStore, upsert
 from computemesh.exceptions import ConfigurationError
 from computemesh.testing.services import PostgresServer
 from computemesh.testing.waiting import wait_for
@@ -197,6 +197,22 @@ def test_outage(postgres, store, tmp_path, fail, repair, monkeypatch):
     wait_for(lambda: store.available)
     events.record("node-enrolled", "later", "b")
     assert [record.text for record in events.newest(9)] == ["deferred", "later"]
+
+
+@pytest.mark.filterwarnings("ignore:.*ServerCursor.*still open:ResourceWarning")
+def test_outage_during_streamed_query_logs_no_traceback(postgres, store, caplog):
+    def read_first_row():
+        query = sa.text("SELECT generate_series(1, 100)")
+        with store.read() as connection, connection.execute(query, execution_options=STREAMED) as rows:
+            rows.fetchone()
+            postgres.suspend()
+
+    try:
+        with pytest.raises(StoreUnavailableError):
+            read_first_row()
+    finally:
+        postgres.resume()
+    assert not [record for record in caplog.records if record.exc_info]
 
 
 def test_restart_while_idle_causes_no_error(postgres, store):
