@@ -111,8 +111,8 @@ def fill_disk(mesh: ChaosMesh, node: str, variant: str, client: Client) -> Itera
 @contextmanager
 def exhaust_memory(mesh: ChaosMesh, node: str, variant: str, client: Client) -> Iterator[str]:
     """Start a process in the sandbox that exceeds the memory limit, and check that the node kills it."""
-    (worker,) = mesh.wait_for_workers(node)
-    client.run(start_hog, HOG_MEMORY, workers=[worker])
+    # Another fault may restart the scheduler during the call. A second hog does not change the outcome.
+    wait_for(lambda: client.run(start_hog, HOG_MEMORY, workers=mesh.wait_for_workers(node)), "the hog to start")
     try:
         yield f"allocating {HOG_MEMORY / 1e9:.1f} GB with a limit of {NODE_MEMORY / 1e9:g} GB"
         wait_for(lambda: not _exceeds_limit(mesh, node), f"{node} to enforce its memory limit", HOG_KILL_TIMEOUT)
