@@ -34,7 +34,8 @@ pytestmark = [
 @pytest.fixture(scope="module")
 def mesh(tmp_path_factory):
     with new_cluster(tmp_path_factory.mktemp("fuzzing")) as mesh:
-        mesh.start_driver()
+        # The driver must not pull generated model names from a real registry.
+        mesh.start_driver(https_proxy="http://127.0.0.1:1")
         # The node must not look up generated package names in a real index.
         mesh.start_node("desk", DASK_COMPUTEMESH__ENVIRONMENTS__INDEX_URL=mesh.shared.as_uri())
         mesh.wait_for_nodes("desk")
@@ -60,7 +61,7 @@ def open_session(mesh: MeshHarness, role: str) -> requests.Session:
     if role != "anonymous":
         token = mesh.token(role)
         identity = enroll(mesh.address, token["ca"], token["token"], mesh.get_home(f"fuzz-{role}"), f"fuzz-{role}")
-        session.cert = str(identity.certificate), str(identity.key)
+        session.cert = str(identity.key)  # This file also has the certificate, so a renewal replaces both at once.
     if role in ("user", "admin"):
         body = {"token": mesh.token(role)["token"]}
         session.post(f"{url}/ui/session", json=body, headers={"Origin": url}).raise_for_status()
@@ -72,11 +73,12 @@ def test_document_is_valid(mesh):
     schemathesis.openapi.from_dict(mesh.api.get("/v1/openapi.json")).validate()
 
 
-def test_no_server_errors(mesh):
+def test_no_server_errors(mesh, request):
     url, schema = f"https://{mesh.address}", schemathesis.openapi.from_dict(mesh.api.get("/v1/openapi.json"))
     schema.config.generation.update(with_security_parameters=False)
     sessions = {role: open_session(mesh, role) for role in ("admin", "user", "node", "anonymous")}
     client = mesh.dask_client(load_identity(mesh.get_home("fuzz-user")), wait=False)
+    request.addfinalizer(client.close)
     future, [cluster] = client.submit(abs, -1, key="known"), mesh.api.clusters()
     failures, accepted = {}, set()
 
@@ -104,8 +106,8 @@ def test_no_server_errors(mesh):
                 if response.headers.get("content-type") == "application/x-ndjson":
                     continue  # This stream has no end.
                 content = response.content
-            # 503 and 504 report that a scheduler or node is unavailable.
-            if response.status_code >= 500 and response.status_code not in (503, 504):
+            # 502 to 504 report that a model registry, a scheduler or a node is unavailable.
+            if response.status_code >= 500 and response.status_code not in (502, 503, 504):
                 failures[case.operation.label] = role, response.url, case.body, content
             elif response.ok:
                 accepted.add(role)
