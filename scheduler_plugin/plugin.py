@@ -175,7 +175,7 @@ class MeshPlugin(SchedulerPlugin):
             before_new_tasks=(adoption.before_new_tasks,),
             before_scatter=(adoption.before_scatter,),
             before_replication=(adoption.wait_for_deletion,),
-            before_replica_released=(adoption.record_deletion,),
+            before_replica_released=(adoption.record_deletion, adoption.consume_lost_value),
             after_replica_added=(adoption.generations.send_run_id,),
             before_graph=(self.jobs.record_source,),
             before_status_report=(lifecycle.eligibility.record_status,),

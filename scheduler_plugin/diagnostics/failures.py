@@ -24,7 +24,7 @@ from distributed.scheduler import Scheduler, TaskState, WorkerState
 from computemesh.models.node import HarvestState, Health, Node
 from computemesh.protocol.scheduler import PREEMPTION_REASON
 from computemesh.scheduler_plugin.compat.adapter import WorkerMessage
-from computemesh.scheduler_plugin.compat.task_state import get_run_id, get_worker
+from computemesh.scheduler_plugin.compat.task_state import get_priority, get_run_id, get_worker
 from computemesh.scheduler_plugin.diagnostics.attempt_history import (
     MAX_REASON_LENGTH,
     AttemptHistory,
@@ -182,7 +182,7 @@ class FailureLog:
             if (assigned_at := self._get_assignment_time(ts.key)) is not None
         ]
         # Tasks submitted in quick succession can have equal priority. They start in order of assignment.
-        assignments.sort(key=lambda pair: (pair[0].priority, pair[1]))
+        assignments.sort(key=lambda pair: (get_priority(pair[0]), pair[1]))
         executing = {ts: seconds for ts, seconds in worker.executing.items() if ts in worker.processing}
         return estimate_runtimes(assignments, executing, max(0.0, now - worker.last_seen), worker.nthreads, now)
 

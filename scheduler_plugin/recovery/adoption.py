@@ -633,6 +633,18 @@ class Adoption:
         if keys := self._deleting.get(message["worker"]):
             keys.discard(message["key"])
 
+    def consume_lost_value(self, message: WorkerMessage) -> bool:
+        """Forget a value without a definition if its last worker has deleted it.
+
+        This happens if a key is scattered again right after its release. Dask would try to compute the value for a
+        running dependent, and fail in the middle of the transition.
+        """
+        ts = self._scheduler.tasks.get(message["key"])
+        if ts is None or ts.run_spec is not None or [ws.address for ws in ts.who_has or ()] != [message["worker"]]:
+            return False
+        self._scheduler.transitions({ts.key: "forgotten"}, message["stimulus_id"])
+        return True
+
     async def wait_for_deletion(self, address: str, keys: Collection[Key]) -> None:
         """Return when a worker has deleted its replaced values of `keys`. Until then, it would not fetch new ones."""
         deadline = time.monotonic() + MAX_DATA_WAIT

@@ -363,6 +363,18 @@ async def test_scatter_replaces_released_task(cluster, target):
     assert ({key: ts.run_spec for key, ts in cluster.scheduler.tasks.items()}, await futures["x"]) == ({"x": None}, 2)
 
 
+async def test_late_deletion_of_scattered_value_cancels_dependents(cluster, monkeypatch):
+    worker = cluster.workers["desk"]
+    futures = await cluster.client.scatter({"x": 1}, workers=["desk"])
+    monkeypatch.setitem(worker.stream_handlers, "compute-task", lambda **_: None)
+    dependent = cluster.client.submit(abs, futures["x"], workers=["desk"])
+    await async_wait_for(lambda: cluster.scheduler.workers[worker.address].processing)
+    cluster.scheduler.stream_handlers["release-worker-data"](key="x", worker=worker.address, stimulus_id="late")
+    assert not cluster.scheduler.tasks
+    with pytest.raises(CancelledError):
+        await dependent
+
+
 async def test_failed_scatter_keeps_replicas(cluster):
     futures = await cluster.client.scatter({"x": 1}, workers=["desk"])
     cluster.plugin.recovery.adoption.before_scatter({"y": ["tcp://gone:1"], "x": [cluster.workers["desk"].address]})
