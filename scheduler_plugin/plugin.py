@@ -277,6 +277,8 @@ class MeshPlugin(SchedulerPlugin):
             return
         placement, recovery, migration = self.placement, self.recovery, self.lifecycle.migration
         demand, reporter = self.allocation.demand, self.allocation.reporter
+        if finish == "forgotten":
+            recovery.adoption.generations.forget(key)
         if not reporter.check_pending:
             reporter.check_soon()
         if finish in ("processing", "no-worker"):
@@ -310,6 +312,11 @@ class MeshPlugin(SchedulerPlugin):
         # An erred task keeps its checkpoints, because it can be retried.
         if recovery.checkpoints.by_key and finish in ("memory", "forgotten"):
             recovery.checkpoints.discard(key)
+
+    def restart(self, scheduler: Scheduler) -> None:
+        """Clean up after `Client.restart`, which removes tasks without transitions."""
+        if self._scheduler is not None:
+            self.recovery.adoption.generations.clear()
 
     def _on_processing_ended(self, key: Key, finish: TaskStateState, details: dict[str, object]) -> None:
         placement, recovery, drainer = self.placement, self.recovery, self.lifecycle.drainer

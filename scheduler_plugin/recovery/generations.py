@@ -10,7 +10,6 @@ Workers know the run IDs of their work. Clients and stored datasets keep the gen
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
-from weakref import WeakKeyDictionary, WeakSet
 
 from dask.typing import Key
 from distributed.scheduler import TaskState, WorkerState
@@ -32,27 +31,37 @@ class Generations:
     def __init__(self, adapter: SchedulerAdapter) -> None:
         self._scheduler = adapter.scheduler
         self._first_run_id = next_run_id()
-        self._by_task: WeakKeyDictionary[TaskState, int] = WeakKeyDictionary()
-        self._restarted: WeakSet[TaskState] = WeakSet()
+        # Weak references to tasks would not work: a forgotten task equals the next one with its key.
+        self._by_key: dict[Key, int] = {}
+        self._restarted: set[Key] = set()
         self.graph_added: Hook[str, GraphGenerations] = Hook()
         """Called with the client and the generations of each graph."""
 
     def add_graph(self, client: str, keys: Iterable[Key]) -> None:
         """Give the new tasks of a graph their generation, before any of them starts. `keys` includes its inputs."""
-        generation, tasks, record = next_run_id(), self._scheduler.tasks, self._by_task.setdefault
-        older = {key: known for key in keys if (known := record(tasks[key], generation)) != generation}
+        generation, record = next_run_id(), self._by_key.setdefault
+        older = {key: known for key in keys if (known := record(key, generation)) != generation}
         self.graph_added(client, GraphGenerations(generation, older))
 
     def assign(self, generations: Mapping[Key, int]) -> None:
         """Set the generations of tasks, for example to those that they had on a previous scheduler."""
-        tasks = self._scheduler.tasks
-        self._by_task.update((tasks[key], generation) for key, generation in generations.items())
+        self._by_key.update(generations)
+
+    def forget(self, key: Key) -> None:
+        """Remove a task that the scheduler has forgotten."""
+        self._by_key.pop(key, None)
+        self._restarted.discard(key)
+
+    def clear(self) -> None:
+        """Remove all tasks."""
+        self._by_key.clear()
+        self._restarted.clear()
 
     def get(self, ts: TaskState) -> int:
         """Return the generation of a task. Scattered data has no graph, and gets it at the first call."""
-        if ts not in self._by_task:
-            self._by_task[ts] = next_run_id()
-        return self._by_task[ts]
+        if ts.key not in self._by_key:
+            self._by_key[ts.key] = next_run_id()
+        return self._by_key[ts.key]
 
     def get_by_key(self, keys: Iterable[Key]) -> dict[Key, int]:
         """Return the generations of those keys that the scheduler knows."""
@@ -86,11 +95,11 @@ class Generations:
 
     def reject_earlier_work(self, keys: Iterable[Key]) -> None:
         """Adopt no work for these tasks. Their generations must stay, because clients and datasets have stored them."""
-        self._restarted.update(self._scheduler.tasks[key] for key in keys)
+        self._restarted.update(keys)
 
     def can_adopt(self, ts: TaskState, run_id: int) -> bool:
         """Return whether work from a previous scheduler is valid for this task."""
-        return ts not in self._restarted and self.is_current(run_id, self.get(ts))
+        return ts.key not in self._restarted and self.is_current(run_id, self.get(ts))
 
     def send_run_id(self, ts: TaskState, ws: WorkerState) -> None:
         """Give a copied or scattered value its generation as a run ID, because the worker has run no attempt."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import math
 from collections.abc import AsyncIterator
 from concurrent.futures import CancelledError
@@ -373,6 +374,21 @@ async def test_late_deletion_of_scattered_value_cancels_dependents(cluster, monk
     assert not cluster.scheduler.tasks
     with pytest.raises(CancelledError):
         await dependent
+
+
+async def test_reused_key_has_its_own_generation(cluster, restorer):
+    scheduler, generations = cluster.scheduler, restorer.generations
+    future = cluster.client.submit(abs, 1, key="x")
+    await future
+    old, first = scheduler.tasks["x"], generations.get_by_key(["x"])["x"]
+    future.release()
+    await async_wait_for(lambda: "x" not in scheduler.tasks)
+    future = cluster.client.submit(abs, 2, key="x")
+    await future
+    second = generations.get_by_key(["x"])["x"]
+    del old  # A forgotten task can outlive its key.
+    gc.collect()
+    assert first < second == generations.get_by_key(["x"])["x"]
 
 
 async def test_failed_scatter_keeps_replicas(cluster):
